@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use forwarder::Clock;
 use metrics::RELEASE;
-use spool::{read_schema_version, warn_about_sibling_spools};
+use spool::warn_about_sibling_spools;
 use tokio::runtime::Builder;
-use topology::model::{Agent, LABELS_PLACEHOLDER, PollTarget};
 use topology::{Mesh, Topology};
 
 use crate::cli::query::block_on;
@@ -56,7 +55,6 @@ pub(super) fn run_agent(
 
     tracing::info!("packetboat {RELEASE}");
     warn_about_sibling_spools(&agent.spool.dir, name);
-    warn_of_label_order(agent);
     drop(mesh);
 
     run_node(setup, topology, fingerprint, agent_runtime_builder())
@@ -105,22 +103,4 @@ fn run_node(setup: NodeSetup, topology: &Path, fingerprint: String, runtime: Bui
         store.listen_for_sigint()?;
         node::run(setup, clock, reloads, store, stop).await
     })
-}
-
-/// Warns after an upgrade from spool version 1, whose releases expanded `{labels}` in the exporter's label order.
-fn warn_of_label_order(agent: &Agent) {
-    let sorts_labels = agent.poll.iter().any(|poll| match &poll.target {
-        PollTarget::Prometheus(exporter) => exporter
-            .name
-            .as_ref()
-            .is_some_and(|name| name.has_placeholder(LABELS_PLACEHOLDER)),
-        PollTarget::Munin { .. } => false,
-    });
-
-    if sorts_labels && read_schema_version(&agent.spool.dir) == Some(1) {
-        tracing::warn!(
-            "{{labels}} in the `name` of a poll is now sorted by label name, which renames some series; use \
-             {{labels_as_written}} to keep the old order"
-        );
-    }
 }

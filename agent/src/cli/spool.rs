@@ -42,7 +42,6 @@ pub(super) enum SpoolSubcommand {
     /// Delete set-aside or queued batches; their metrics count as dropped
     Discard(SpoolDiscardArguments),
     /// Show rejected lines with their time, sender and reason
-    #[command(alias = "rejects")]
     DeadLetters {
         #[command(flatten)]
         spool: SpoolSelectorArguments,

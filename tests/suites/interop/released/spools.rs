@@ -5,7 +5,6 @@ use std::process::Command;
 use serde_json::Value;
 use tests::deployment::node::wait_for_empty_backlog;
 use tests::packetboat::{lossy_text, run_packetboat};
-use tests::ports::TestPort;
 use tests::wait::{ok_if, poll_until};
 
 use super::mesh::{LIMIT, MixedVersionMesh};
@@ -94,33 +93,9 @@ fn commands_read_a_released_spool_before_an_agent_has_opened_it() {
     for commit in commits() {
         let mesh = unpack(&commit);
         assert_eq!(mesh.spool("edge", "export").lines().count(), 3 * LINES, "{commit}");
-        assert!(mesh.spool("edge", "rejects").contains("dead.letter"), "{commit}");
+        assert!(mesh.spool("edge", "dead-letters").contains("dead.letter"), "{commit}");
         mesh.spool("edge", "status");
         mesh.spool("edge", "verify");
-    }
-}
-
-#[test]
-fn the_first_start_on_a_spool_of_version_1_warns_of_the_order_of_labels() {
-    for (commit, labels, warns) in [
-        ("e86179f", "{labels}", true),
-        ("e86179f", "{labels_as_written}", false),
-        ("4ca7728", "{labels}", false),
-    ] {
-        let (mesh, exporter) = (unpack(commit), TestPort::reserve());
-        let poll =
-            format!("poll: {{ prometheus: '{}', name: '{{host}}.{{metric}}.{labels}' }}", exporter.address());
-        let topology = mesh.topology(&[("edge", &[&poll])]);
-        // Both starts write into one log.
-        for _ in 0..2 {
-            let edge = mesh.start("edge", &Version::today(), &topology);
-            assert_eq!(
-                edge.log().matches("to keep the old order").count(),
-                usize::from(warns),
-                "{}",
-                edge.log()
-            );
-        }
     }
 }
 

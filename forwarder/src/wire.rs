@@ -8,7 +8,7 @@
 //!   it and carries the checksum. The receiver recompresses the parts.
 //! - columnar: several batches for a broker, encoded together. See the `columnar` module.
 //!
-//! A remote write chunk is sent as stored, with wire version 2, if the receiver supports that. Other receivers get it
+//! A remote write chunk is sent as stored, with wire version 2, unless the link sends text. The receiver then gets it
 //! as lines, with its sender in the `packetboat-sender` header.
 //!
 //! The `packetboat-parts` header is `SEQ:BYTES:COUNT,...`. BYTES is the decoded size including each line's LF, and
@@ -28,21 +28,22 @@ use crate::remote_write::{self, LineConversionOmissions, RemoteWriteSenderInfo};
 use crate::series_codec::SeriesDecodeError;
 
 mod ack;
-mod capabilities;
 mod columnar;
 mod cpu_budget;
 mod decode;
 mod other_meshes;
 mod parts;
+mod releases;
 mod sender_status;
 mod watermark;
 
 pub(crate) use ack::ACK_REQUEST_HEADER;
 pub use ack::{BrokerMessageEnvelope, EndToEndAckRequest};
-pub use capabilities::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, PeerCapabilities};
 pub(crate) use columnar::is_columnar;
 pub use decode::{DecodedWireBatch, decode, decode_message};
 pub use other_meshes::ForeignMeshLogger;
+pub(crate) use releases::major_and_minor;
+pub use releases::{CAPABILITIES, CAPABILITIES_HEADER, UPGRADE_REMEDY, is_unsupported_release};
 pub use sender_status::{MAX_HEALTH_REPORT_BYTES, OwnStatusFeed, SenderBacklog, SenderStatus};
 pub(crate) use watermark::SEND_SEQ_HEADER;
 pub use watermark::{
@@ -57,8 +58,8 @@ const REQUEST_WIRE_VERSION: &str = "2";
 /// The wire version for a columnar body. Nodes that cannot read a version leave its messages in the queue.
 const COLUMNAR_WIRE_VERSION: &str = "3";
 const COLUMNAR_ENCODING: &str = "columnar";
-/// The encoding name for a remote write chunk. Nodes advertise support under the same name.
-pub const REMOTE_WRITE_ENCODING: &str = "remote-write";
+/// The encoding name for a remote write chunk.
+const REMOTE_WRITE_ENCODING: &str = "remote-write";
 const SENDER_HEADER: &str = "packetboat-sender";
 
 const WIRE_VERSION_HEADER: &str = "packetboat-wire";

@@ -79,7 +79,7 @@ pub struct StompSinkSettings {
     pub node: Arc<str>,
     /// The encoding of bodies.
     pub encoding: model::LinkEncoding,
-    /// Whether the upstream is an agent. An agent advertises the encodings that it accepts.
+    /// Whether the upstream is an agent.
     pub is_agent: bool,
     /// Extra headers for each SEND.
     pub send_headers: Vec<(String, String)>,
@@ -174,9 +174,7 @@ impl From<UpstreamSessionError> for SinkError {
         let kind = error.classify().kind;
         match error {
             UpstreamSessionError::Timeout(duration) => Self::Timeout(duration),
-            UpstreamSessionError::ErrorFrame(text) | UpstreamSessionError::BatchRejected { text, .. } => {
-                Self::Upstream(text, kind)
-            }
+            UpstreamSessionError::ErrorFrame(text) => Self::Upstream(text, kind),
             UpstreamSessionError::Closed(cause) => Self::Closed(cause),
             UpstreamSessionError::Network(failure) => Self::Network(failure),
             malformed @ UpstreamSessionError::Malformed(_) => Self::Closed(malformed.to_string()),
@@ -189,14 +187,12 @@ impl StompSink {
     pub fn new(connection: StompClientConnection, mut settings: StompSinkSettings) -> Self {
         let upstream = connection.connected_frame();
 
-        // Use only the features that an agent advertises.
+        // An agent accepts only plain lines from a node whose link its topology does not declare.
         if settings.is_agent && settings.encoding != model::LinkEncoding::Plain {
-            settings.encoding = if !upstream.accepts_encoding(wire::ZSTD_ENCODING) {
-                model::LinkEncoding::Plain
-            } else if upstream.accepts_encoding(wire::REMOTE_WRITE_ENCODING) {
+            settings.encoding = if upstream.accepts_encoding(wire::ZSTD_ENCODING) {
                 model::LinkEncoding::RemoteWrite
             } else {
-                model::LinkEncoding::Zstd
+                model::LinkEncoding::Plain
             };
         }
         // An agent accepts only one batch per SEND, even if the topology lists it as a broker.
@@ -447,16 +443,9 @@ impl StompSink {
     }
 
     fn on_session_error(&mut self, error: UpstreamSessionError) {
-        match &error {
-            UpstreamSessionError::BatchRejected { receipt, text } => {
-                if let Some(send) = self.take_by_receipt_header(receipt) {
-                    self.reject_or_resend_singly(send.leases, text.clone());
-                }
-            }
-            UpstreamSessionError::Timeout(_) => self.settings.window.reset(),
-            _ => {}
+        if matches!(error, UpstreamSessionError::Timeout(_)) {
+            self.settings.window.reset();
         }
-
         self.fatal_error = Some(error.into());
     }
 

@@ -13,7 +13,7 @@ use super::head::{self, write_frame_head};
 use super::inbox::{FrameParseError, UnparsedStompFrame};
 use super::outbox::StompFrameWriteQueue;
 use super::{AckToken, MessageFrame, StompHeaders, StompVersion};
-use crate::wire::WIRE_VERSION;
+use crate::wire::{WIRE_VERSION, is_unsupported_release, major_and_minor};
 
 /// Initial buffer size for a head that tokio-stomp writes. Most heads are smaller.
 const INITIAL_HEAD_CAPACITY: usize = 256;
@@ -30,11 +30,6 @@ pub(crate) enum UpstreamFrame {
     Receipt(UpstreamReceiptFrame),
     /// The error text of the upstream, on one line.
     Error(String),
-    /// An ERROR in which an agent rejects the batch of the SEND with this `receipt`.
-    BatchRejected {
-        receipt: String,
-        text: String,
-    },
 }
 
 /// A RECEIPT: the upstream has processed one frame.
@@ -74,6 +69,12 @@ impl ConnectedFrame {
         self.headers.get("packetboat-wire").is_some()
     }
 
+    /// The upstream's version, if it is a node that is too old for this release.
+    pub(crate) fn unsupported_release(&self) -> Option<&str> {
+        let version = self.server.as_deref()?.strip_prefix("packetboat/")?;
+        is_unsupported_release(version).then_some(version)
+    }
+
     /// Whether the upstream is a node that accepts `encoding` from this node.
     pub(crate) fn accepts_encoding(&self, encoding: &str) -> bool {
         if self.headers.get("packetboat-wire") != Some(WIRE_VERSION) {
@@ -93,10 +94,7 @@ impl ConnectedFrame {
 
     /// The major and minor version, if the upstream identifies itself as RabbitMQ.
     pub(crate) fn rabbitmq_version(&self) -> Option<(u32, u32)> {
-        let mut numbers = self.server.as_deref()?.strip_prefix("RabbitMQ/")?.split('.');
-        let major = numbers.next()?.parse().ok()?;
-        let minor = numbers.next()?.parse().ok()?;
-        Some((major, minor))
+        major_and_minor(self.server.as_deref()?.strip_prefix("RabbitMQ/")?)
     }
 }
 
@@ -242,13 +240,13 @@ pub(crate) fn parse_frame(
     } else {
         version
     };
-    let headers = StompHeaders::parse(&frame.head, escape_version);
+    let mut headers = StompHeaders::parse(&frame.head, escape_version);
 
     match command {
         b"CONNECTED" => parse_connected_frame(headers).map(UpstreamFrame::Connected),
         b"MESSAGE" => parse_message_frame(frame, headers, version).map(UpstreamFrame::Message),
         b"RECEIPT" => parse_receipt_frame(headers).map(UpstreamFrame::Receipt),
-        b"ERROR" => Ok(parse_error_frame(headers, &frame.body)),
+        b"ERROR" => Ok(UpstreamFrame::Error(format_error_text(headers.remove("message"), &frame.body))),
         _ => Err(FrameParseError::UnknownCommand(command.escape_ascii().to_string())),
     }
 }
@@ -301,16 +299,6 @@ fn parse_receipt_frame(mut headers: StompHeaders) -> Result<UpstreamReceiptFrame
         rejection_reason: reason,
         rejected_lines: line_count.unwrap_or(0),
     })
-}
-
-fn parse_error_frame(mut headers: StompHeaders, body: &Bytes) -> UpstreamFrame {
-    let text = format_error_text(headers.remove("message"), body);
-    let is_batch_rejection = headers.get("packetboat-refused").is_some();
-
-    match headers.remove("receipt-id") {
-        Some(receipt) if is_batch_rejection => UpstreamFrame::BatchRejected { receipt, text },
-        _ => UpstreamFrame::Error(text),
-    }
 }
 
 /// Parses the version in CONNECTED. STOMP 1.0 servers omit it.

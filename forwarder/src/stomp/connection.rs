@@ -106,6 +106,9 @@ impl StompClientConnection {
             return Err(StompHandshakeError::Timeout(settings.handshake_timeout));
         };
         let connected = expect_connected_frame(response)?;
+        if login.node.is_some() {
+            check_release(&connected, peer)?;
+        }
 
         // STOMP 1.0 has no heartbeats.
         let peer_offer = if connected.version == StompVersion::V1_0 {
@@ -566,17 +569,33 @@ fn expect_connected_frame(
 
     match frame {
         UpstreamFrame::Connected(connected) => Ok(connected),
-        UpstreamFrame::Error(text) | UpstreamFrame::BatchRejected { text, .. } => {
-            match error_text::classify_error_text(&text) {
-                Some(LinkErrorKind::WrongPort) => Err(StompHandshakeError::InvalidResponse(text)),
-                Some(LinkErrorKind::Drained) => Err(StompHandshakeError::Drained),
-                _ => Err(StompHandshakeError::LoginRejected(text)),
-            }
-        }
+        UpstreamFrame::Error(text) => match error_text::classify_error_text(&text) {
+            Some(LinkErrorKind::WrongPort) => Err(StompHandshakeError::InvalidResponse(text)),
+            Some(LinkErrorKind::Drained) => Err(StompHandshakeError::Drained),
+            _ => Err(StompHandshakeError::LoginRejected(text)),
+        },
         UpstreamFrame::Receipt(_) | UpstreamFrame::Message(_) => {
             Err(StompHandshakeError::InvalidResponse("neither CONNECTED nor ERROR".to_owned()))
         }
     }
+}
+
+/// Reports an upstream agent that is too old for this release, and fails if it lacks the capabilities too.
+fn check_release(connected: &ConnectedFrame, peer: &str) -> Result<(), StompHandshakeError> {
+    let Some(version) = connected.unsupported_release() else {
+        return Ok(());
+    };
+    if !connected.accepts_encoding(wire::WATERMARK_CAPABILITY) {
+        return Err(StompHandshakeError::UnsupportedRelease(version.escape_debug().to_string()));
+    }
+
+    tracing::warn!(
+        endpoint = peer,
+        ?version,
+        "that agent runs an unsupported release: {}",
+        wire::UPGRADE_REMEDY
+    );
+    Ok(())
 }
 
 fn expect_session_frame(frame: UpstreamFrame) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
@@ -584,9 +603,6 @@ fn expect_session_frame(frame: UpstreamFrame) -> Result<ReceiptOrMessageFrame, U
         UpstreamFrame::Receipt(receipt) => Ok(ReceiptOrMessageFrame::Receipt(receipt)),
         UpstreamFrame::Message(message) => Ok(ReceiptOrMessageFrame::Message(message)),
         UpstreamFrame::Error(text) => Err(UpstreamSessionError::ErrorFrame(text)),
-        UpstreamFrame::BatchRejected { receipt, text } => {
-            Err(UpstreamSessionError::BatchRejected { receipt, text })
-        }
         UpstreamFrame::Connected(_) => Err(UpstreamSessionError::Malformed("a second CONNECTED".to_owned())),
     }
 }

@@ -6,6 +6,7 @@ use super::error_text;
 use super::inbox::FrameParseError;
 use crate::duration::RoundedDuration;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind, NetworkFailure};
+use crate::wire::UPGRADE_REMEDY;
 
 /// Why a session ended. The connection cannot be used any more.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -16,14 +17,6 @@ pub enum UpstreamSessionError {
     /// The upstream responded with ERROR.
     #[error("the upstream reported: {0}")]
     ErrorFrame(String),
-    /// The upstream responded with an ERROR that rejects a specific batch, as agents of release `079fea6` do.
-    #[error("the upstream reported: {text}")]
-    BatchRejected {
-        /// The `receipt` header of the batch's SEND.
-        receipt: String,
-        /// The reason.
-        text: String,
-    },
     /// The connection was closed or broke.
     #[error("connection lost: {0}")]
     Closed(String),
@@ -45,9 +38,7 @@ impl ClassifyLinkError for UpstreamSessionError {
     fn classify(&self) -> LinkErrorCause {
         match self {
             Self::Timeout(_) => LinkErrorKind::Unresponsive.into(),
-            Self::ErrorFrame(text) | Self::BatchRejected { text, .. } => {
-                error_text::classify_error_text(text).unwrap_or_default().into()
-            }
+            Self::ErrorFrame(text) => error_text::classify_error_text(text).unwrap_or_default().into(),
             Self::Network(_) => LinkErrorKind::PacketsDropped.into(),
             Self::Closed(_) | Self::Malformed(_) => LinkErrorCause::default(),
         }
@@ -63,6 +54,9 @@ pub enum StompHandshakeError {
     /// The upstream is an agent that is being drained.
     #[error("that agent is being drained and is not accepting new metrics")]
     Drained,
+    /// The upstream is an agent of this version, which has no watermarks and no encoded frames.
+    #[error("that agent runs Packetboat {0}, which this release cannot work with: {UPGRADE_REMEDY}")]
+    UnsupportedRelease(String),
     /// Neither CONNECTED nor ERROR arrived in time.
     #[error("no response to CONNECT within {} (is this the STOMP port?)", RoundedDuration(*.0))]
     Timeout(Duration),
@@ -89,7 +83,9 @@ impl ClassifyLinkError for StompHandshakeError {
                 LinkErrorKind::ClosedWithoutResponse.into()
             }
             Self::ConnectionLost(error) => error.classify(),
-            Self::Timeout(_) | Self::InvalidHeaderValue(_) => LinkErrorCause::default(),
+            Self::Timeout(_) | Self::InvalidHeaderValue(_) | Self::UnsupportedRelease(_) => {
+                LinkErrorCause::default()
+            }
         }
     }
 }

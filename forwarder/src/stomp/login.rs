@@ -7,7 +7,7 @@ use topology::model::StompUpstream;
 use super::StompVersion;
 use super::head::write_frame_head;
 use crate::connect::passcode::{self, Passcode, PasscodeFileError};
-use crate::wire::{CAPABILITIES_HEADER, LOCAL_CAPABILITIES, WIRE_VERSION};
+use crate::wire::{CAPABILITIES, CAPABILITIES_HEADER, WIRE_VERSION};
 
 /// How CONNECT writes a backslash in a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl StompLogin {
         if let Some(node) = &self.node {
             headers.push(("packetboat-wire", WIRE_VERSION.as_bytes()));
             headers.push(("packetboat-node", node.as_bytes()));
-            headers.push((CAPABILITIES_HEADER, LOCAL_CAPABILITIES.as_bytes()));
+            headers.push((CAPABILITIES_HEADER, CAPABILITIES.as_bytes()));
         }
 
         let mut frame = Vec::new();

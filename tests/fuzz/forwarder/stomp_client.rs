@@ -14,11 +14,7 @@ pub fn seeds() -> Seeds {
     let frames = [
         write_frame("CONNECTED", &[("version", b"1.2"), ("server", b"RabbitMQ/3.10.8")], b""),
         write_frame("RECEIPT", &[("receipt-id", b"1"), ("packetboat-refused-lines", b"2")], b""),
-        write_frame(
-            "ERROR",
-            &[("message", b"no"), ("receipt-id", b"1"), ("packetboat-refused", b"x")],
-            b"why",
-        ),
+        write_frame("ERROR", &[("message", b"no"), ("receipt-id", b"1")], b"why"),
         write_message(b"a:b\\\n", LINES),
     ];
 

@@ -95,7 +95,11 @@ impl HubWithPeers {
 
         let mut simulated_peers = Vec::new();
         for name in peer_names {
-            let headers = [("packetboat-wire", "1"), ("packetboat-node", &name)];
+            let headers = [
+                ("packetboat-wire", "1"),
+                ("packetboat-node", &name),
+                ("packetboat-knows", forwarder::wire::CAPABILITIES),
+            ];
             let session = StompConnection::connect(deployment.node("hub").stomp_address(), &headers).unwrap();
             simulated_peers.push(SimulatedPeer { name, session });
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use access::users::{AuthenticationError, NodeImpersonationError};
 use forwarder::RoundedDuration;
 use forwarder::stomp::DRAINED_MESSAGE;
+use forwarder::wire::UPGRADE_REMEDY;
 
 use super::decode::FramingError;
 use super::frame::ClientFrame;
@@ -20,6 +21,10 @@ pub(crate) enum StompSessionRejection {
     NotConnected(&'static str),
     #[error("duplicate {0}: the session is already open")]
     AlreadyConnected(&'static str),
+    #[error(
+        "the connecting node runs a release of Packetboat that this agent cannot work with: {UPGRADE_REMEDY}"
+    )]
+    UnsupportedRelease,
     #[error("no common version: accept-version is {0:?}, but this server supports 1.0, 1.1 and 1.2")]
     NoCommonVersion(String),
     #[error(

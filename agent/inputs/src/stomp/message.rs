@@ -3,7 +3,7 @@
 use forwarder::Batch;
 use forwarder::batch::BatchDecodeError;
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, PeerCapabilities, WireEncodedBatch};
+use forwarder::wire::{self, WireEncodedBatch};
 use topology::model::LinkEncoding;
 
 use super::subscriptions::{AckMode, ClientSubscription, format_message_id};
@@ -18,23 +18,13 @@ const EXPECTED_HEAD_BYTES: usize = 256;
 pub(super) fn encode_batch(
     mut batch: Batch,
     subscription: &ClientSubscription,
-    capabilities: PeerCapabilities,
     settings: &StompServerSettings,
 ) -> Result<WireEncodedBatch, BatchDecodeError> {
     if !subscription.uses_wire_format {
         batch.origin = None;
         return wire::encode(&batch, &settings.mesh, &settings.node, LinkEncoding::Plain);
     }
-    if capabilities.series {
-        return wire::encode_for_series_codec(&batch, &settings.mesh, &settings.node);
-    }
-
-    let encoding = if capabilities.remote_write {
-        LinkEncoding::RemoteWrite
-    } else {
-        LinkEncoding::Zstd
-    };
-    wire::encode(&batch, &settings.mesh, &settings.node, encoding)
+    wire::encode_for_series_codec(&batch, &settings.mesh, &settings.node)
 }
 
 /// Builds the whole frame. `message_number` is the number of the message in its session.

@@ -25,7 +25,7 @@ use access::users::{Permissions, PresentedCredentials, TrustedPeer};
 use bytes::Bytes;
 use forwarder::remote_write::{LineConversionOmissions, chunk_to_lines, is_remote_write_chunk};
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, DecodedWireBatch, OwnStatusFeed, PeerCapabilities};
+use forwarder::wire::{self, DecodedWireBatch, OwnStatusFeed};
 use line::ValidatedLines;
 use spool::SubscriberDelivery;
 use tokio::time::Instant;
@@ -58,8 +58,8 @@ pub(super) struct StompServerSession {
     peer: Option<TrustedPeer>,
     /// The `packetboat-node` header from CONNECT.
     claimed_node: Option<Vec<u8>>,
-    /// The protocol features that the client supports, if it is a node.
-    capabilities: PeerCapabilities,
+    /// Whether the client is a node that has claimed a name. Only then may both ends send dictionary-encoded frames.
+    pub(super) has_dictionary_encoding: bool,
     /// Whether the client is a node, with or without a declared link.
     is_node: bool,
     /// The client's name, if it is a next hop of this agent and the topology expects no metrics from it.
@@ -202,7 +202,7 @@ impl StompServerSession {
             subscriber_slot,
             peer: None,
             claimed_node: None,
-            capabilities: PeerCapabilities::default(),
+            has_dictionary_encoding: false,
             is_node: false,
             next_hop: None,
             sender_status: settings.peer_tracker.sender_status_feed(),
@@ -300,13 +300,13 @@ impl StompServerSession {
         }
     }
 
-    /// Reports `error` in the RECEIPT for `frame` if the client supports that, and closes the session otherwise.
+    /// Reports `error` in the RECEIPT for `frame` if it rejects a node's batch, and closes the session otherwise.
     fn reject_frame(&mut self, frame: &ClientFrame<'_>, error: StompSessionRejection) -> StompSessionAction {
         let receipt_id = frame.header("receipt");
 
         if let StompSessionRejection::BatchRejected(reason) = &error
             && receipt_id.is_some()
-            && self.capabilities.rejection_receipt
+            && self.claimed_node.is_some()
         {
             // The node sets this batch aside and continues with its other batches.
             let reason = encode::replace_control_chars(reason);
@@ -327,8 +327,6 @@ impl StompServerSession {
         let extra_headers: &[(&str, &[u8])] = match error {
             // STOMP 1.2, "Protocol Negotiation": the ERROR lists the versions.
             StompSessionRejection::NoCommonVersion(_) => &[("version", b"1.0,1.1,1.2")],
-            // This header makes a node set the batch aside even if it does not support rejection by RECEIPT.
-            StompSessionRejection::BatchRejected(_) => &[("packetboat-refused", b"batch")],
             _ => &[],
         };
 
@@ -346,11 +344,6 @@ impl StompServerSession {
     /// Whether the client is another node with a declared link to this one.
     pub(super) fn is_peer(&self) -> bool {
         self.peer.is_some()
-    }
-
-    /// Whether both ends may send dictionary-encoded frames.
-    pub(super) fn has_dictionary_encoding(&self) -> bool {
-        self.capabilities.series
     }
 
     /// Whether a batch has already passed through this node. Agents with different topologies can form a routing loop.
@@ -491,8 +484,6 @@ impl StompServerSession {
         if self.claimed_node.is_none() && self.peer.is_none() {
             return Ok(None);
         }
-        self.capabilities
-            .infer_from_headers(|name| frame.header(name).is_some());
 
         let Some(peer) = self.peer.clone() else {
             // A node without a declared link sends plain lines. It deletes them even if the RECEIPT reports that all

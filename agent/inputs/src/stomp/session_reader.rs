@@ -507,7 +507,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
         heartbeats: NegotiatedHeartbeats,
         commands: &SessionWriteCommandSender,
     ) -> Result<(), SessionReaderStopReason> {
-        let codec = if self.session.has_dictionary_encoding() {
+        let codec = if self.session.has_dictionary_encoding {
             Some(SharedFrameCodec::default())
         } else {
             None

@@ -204,7 +204,7 @@ async fn run_with_driver<T>(driver: SubscriptionDriver, script: impl Future<Outp
 
 /// A subscription to a peer that responds to CONNECT like an agent.
 async fn agent_fixture() -> SubscriptionFixture {
-    let connected = "CONNECTED\nversion:1.2\nserver:packetboat/0.1.0\npacketboat-wire:1\n\n\0\n";
+    let connected = "CONNECTED\nversion:1.2\nserver:packetboat/0.7.0\npacketboat-wire:1\n\n\0\n";
     fixture_with(MockReaderNode::default(), connected, 1024).await
 }
 

@@ -104,13 +104,13 @@ fn the_first_of_repeated_headers_counts() {
 
 #[test]
 fn connected_keeps_its_headers() {
-    let head = "CONNECTED\nversion:1.2\nserver:packetboat/0.1.0\npacketboat-wire:1\nheart-beat:0,0\n\n";
+    let head = "CONNECTED\nversion:1.2\nserver:packetboat/0.7.0\npacketboat-wire:1\nheart-beat:0,0\n\n";
     let UpstreamFrame::Connected(connected) = parse_text_frame(head, "", StompVersion::V1_2) else {
         panic!()
     };
 
     assert_eq!(connected.version, StompVersion::V1_2);
-    assert_eq!(connected.server.as_deref(), Some("packetboat/0.1.0"));
+    assert_eq!(connected.server.as_deref(), Some("packetboat/0.7.0"));
     assert_eq!(connected.headers.get("packetboat-wire"), Some("1"));
     assert_eq!(connected.heart_beat.as_deref(), Some("0,0"));
 }

@@ -214,12 +214,15 @@ fn many_zstd_bodies_at_once_wait_a_moment() {
     });
 }
 
-/// An older agent, which treats this agent as a broker, has already acknowledged the malformed line.
+/// Another agent, which treats this agent as a broker, has already acknowledged the malformed line.
 #[test]
 fn a_malformed_line_from_an_undeclared_node_is_accepted() {
     let agent = AllInputsAgent::start(ScratchDir::new("undeclared"), &[]);
-    let mut node =
-        StompConnection::connect(agent.ports().stomp_address(), &[("packetboat-node", "old")]).unwrap();
+    let mut node = StompConnection::connect(
+        agent.ports().stomp_address(),
+        &[("packetboat-node", "other"), ("packetboat-knows", forwarder::wire::CAPABILITIES)],
+    )
+    .unwrap();
 
     node.send("/queue/graphite", b"history 3 900000000").unwrap();
     assert_eq!(agent.stored_lines(), "history 3 900000000\n");

@@ -1,5 +1,6 @@
 //! Tests with real sockets and a real spool.
 
+use forwarder::stomp::compression::{DictionaryFrameCodec, is_encoded_frame};
 use std::sync::mpsc::sync_channel;
 
 use forwarder::BackoffPolicy;
@@ -257,13 +258,20 @@ struct RawStompClient {
     stream: TcpStream,
     /// Text that was read and that no test step has used yet.
     received_text: String,
+    undecoded: Vec<u8>,
+    codec: DictionaryFrameCodec,
 }
 
 impl RawStompClient {
     /// Opens a TCP connection without sending CONNECT.
     async fn connect_tcp(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
-        Self { stream, received_text: String::new() }
+        Self {
+            stream,
+            received_text: String::new(),
+            undecoded: Vec::new(),
+            codec: DictionaryFrameCodec::default(),
+        }
     }
 
     async fn write(&mut self, frames: &str) {
@@ -314,8 +322,23 @@ impl RawStompClient {
         let bytes_read = result
             .unwrap_or_else(|_| panic!("nothing comes after {:?}", self.received_text))
             .unwrap();
-        self.received_text += &String::from_utf8_lossy(&bytes[..bytes_read]);
+        self.undecoded.extend(&bytes[..bytes_read]);
+        while let Some(bytes) = self.take_decoded() {
+            self.received_text += &String::from_utf8_lossy(&bytes);
+        }
         bytes_read > 0
+    }
+
+    /// Takes the next encoded frame, which only a node gets, or the next line of an ordinary frame.
+    fn take_decoded(&mut self) -> Option<Vec<u8>> {
+        if is_encoded_frame(&self.undecoded) {
+            let decoded = self.codec.decode_frame(&self.undecoded).unwrap()?;
+            self.undecoded.drain(..decoded.encoded_bytes);
+            return Some([&decoded.frame[..], b"\0\n"].concat());
+        }
+
+        let length = self.undecoded.split_inclusive(|&byte| byte == b'\n').next()?.len();
+        Some(self.undecoded.drain(..length).collect())
     }
 }
 

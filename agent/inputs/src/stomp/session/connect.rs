@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use access::users::{DeclaredPeers, NodeImpersonationError, Permissions, PresentedCredentials};
 use forwarder::stomp::StompVersion;
-use forwarder::wire::{self, PeerCapabilities};
+use forwarder::wire;
 
 use super::{PendingLinesAndReceipts, StompServerSession, StompSessionAction};
 use crate::stomp::error::StompSessionRejection;
@@ -20,9 +20,13 @@ impl StompServerSession {
             return Err(StompSessionRejection::AlreadyConnected(frame.command.as_str()));
         }
 
+        let is_node = frame.header("packetboat-node").is_some();
+        if is_node && frame.header(wire::CAPABILITIES_HEADER).is_none() {
+            return Err(StompSessionRejection::UnsupportedRelease);
+        }
+
         // During a drain, admit only clients that may fetch the backlog. A producer that cannot connect keeps its
         // metrics.
-        let is_node = frame.header("packetboat-node").is_some();
         let may_fetch = self.settings.accepts_subscribers && (is_node || self.settings.needs_subscribers);
         if self.settings.is_draining && !may_fetch {
             return Err(StompSessionRejection::Drained);
@@ -33,8 +37,6 @@ impl StompServerSession {
 
         let owned_header = |name| frame.header(name).map(|value| value.into_owned());
         self.claimed_node = owned_header("packetboat-node");
-        self.capabilities =
-            PeerCapabilities::parse(&owned_header(wire::CAPABILITIES_HEADER).unwrap_or_default());
         self.negotiated = Some((version, heartbeats));
         Ok(StompSessionAction::Authenticate(PresentedCredentials {
             login: owned_header("login"),
@@ -53,10 +55,7 @@ impl StompServerSession {
         if let Err(error) = self.set_peer_and_permissions(permissions) {
             return self.error_close_action(error.into(), None);
         }
-        if !self.is_node {
-            // Only nodes may use dictionary encoding.
-            self.capabilities.series = false;
-        }
+        self.has_dictionary_encoding = self.is_node && self.claimed_node.is_some();
 
         self.queue_connected_frame();
         StompSessionAction::Open(heartbeats)
@@ -71,14 +70,11 @@ impl StompServerSession {
             "plain"
         };
 
-        let mut encodings = vec![body_encodings];
-        if self.capabilities.series {
-            encodings.push(wire::SERIES_ENCODING);
+        if self.has_dictionary_encoding {
+            format!("{body_encodings},{},{}", wire::SERIES_ENCODING, wire::WATERMARK_CAPABILITY)
+        } else {
+            body_encodings.to_owned()
         }
-        if self.capabilities.watermarks && self.is_node {
-            encodings.push(wire::WATERMARK_CAPABILITY);
-        }
-        encodings.join(",")
     }
 
     /// Queues the response to CONNECT (STOMP 1.2, "CONNECTED Frame").

@@ -36,9 +36,13 @@ impl StompServerSession {
             return Err(StompSessionRejection::TooManySubscribers);
         }
 
-        let subscription =
-            self.subscriptions
-                .subscribe(frame, self.version, queue, destination.as_bytes(), self.is_node)?;
+        let subscription = self.subscriptions.subscribe(
+            frame,
+            self.version,
+            queue,
+            destination.as_bytes(),
+            self.has_dictionary_encoding,
+        )?;
         self.queue_plain_receipt(frame);
         Ok(StompSessionAction::Subscribe(subscription))
     }
@@ -94,14 +98,12 @@ impl StompServerSession {
         Ok(StompSessionAction::Continue)
     }
 
-    /// Returns the watermark feed for `subscription`, if the subscriber is a node that supports watermarks.
+    /// Returns the watermark feed for `subscription`, if the subscriber is a node.
     pub(in crate::stomp) fn open_watermark_feed(
         &self,
         subscription: &ClientSubscription,
     ) -> Option<OutgoingWatermarkFeed> {
-        let wants_watermarks = subscription.uses_wire_format
-            && self.capabilities.watermarks
-            && subscription.lane != Some(Lane::Backlog);
+        let wants_watermarks = subscription.uses_wire_format && subscription.lane != Some(Lane::Backlog);
         if !wants_watermarks {
             return None;
         }
@@ -148,8 +150,7 @@ impl StompServerSession {
         let Some(subscription) = self.subscriptions.get(subscription_number).cloned() else {
             return SubscriberDeliveryAction::SubscriptionClosed;
         };
-        let mut encoded = match message::encode_batch(batch, &subscription, self.capabilities, &self.settings)
-        {
+        let mut encoded = match message::encode_batch(batch, &subscription, &self.settings) {
             Ok(encoded) => encoded,
             Err(error) => return SubscriberDeliveryAction::Corrupt(delivery, error.to_string()),
         };

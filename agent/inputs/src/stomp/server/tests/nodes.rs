@@ -38,6 +38,11 @@ pub(super) fn batch_frame(batch: &Batch, receipt: &str) -> String {
     frame + "\n" + std::str::from_utf8(&encoded.body).unwrap() + "\0"
 }
 
+/// The headers with which the node `name` connects.
+pub(super) fn node_headers(name: &str) -> String {
+    format!("packetboat-wire:1\npacketboat-node:{name}\npacketboat-knows:{}\n", wire::CAPABILITIES)
+}
+
 /// A RECEIPT that rejects the batch.
 pub(super) fn rejection_receipt(id: &str, reason: &str) -> String {
     format!("RECEIPT\nreceipt-id:{id}\npacketboat-refused:{reason}\n\n\0\n")
@@ -50,14 +55,10 @@ impl TestStompServer {
     }
 
     pub(super) async fn connect_as_node(&self, name: &str) -> RawStompClient {
-        self.connect_node_with_headers(name, "packetboat-knows:refused-receipt\n")
-            .await
-    }
-
-    async fn connect_node_with_headers(&self, name: &str, headers: &str) -> RawStompClient {
         let mut client = RawStompClient::connect_tcp(self.address).await;
-        let connect = "CONNECT\naccept-version:1.2\nhost:h\npacketboat-wire:1\npacketboat-node:";
-        client.write(&format!("{connect}{name}\n{headers}\n\0")).await;
+        client
+            .write(&format!("CONNECT\naccept-version:1.2\nhost:h\n{}\n\0", node_headers(name)))
+            .await;
         client.read_until("\n\n\0\n").await;
         client
     }
@@ -153,36 +154,18 @@ async fn a_rejected_batch_is_named_in_its_receipt_and_the_session_continues() {
     .await;
 }
 
+/// Such a node would delete a batch whose RECEIPT rejects it.
 #[tokio::test]
-async fn a_node_that_does_not_support_rejection_receipts_gets_an_error_that_names_the_batch() {
+async fn a_node_without_capabilities_gets_no_session_and_no_receipt() {
     with_server(settings_with_peers(), async |rig: TestStompServer| {
-        let mut node = rig.connect_node_with_headers("dmz", "").await;
-        let valid_frame = batch_frame(&plain_batch("web", 1, &["web"], "a 1 1700000001\n"), "1");
-        let looping_frame =
-            batch_frame(&plain_batch("web", 2, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "2");
-
-        node.write(&(valid_frame + &looping_frame)).await;
-        node.read_until(&receipt_frame("1")).await;
+        let mut node = RawStompClient::connect_tcp(rig.address).await;
+        let batch = batch_frame(&plain_batch("web", 1, &["web"], "a 1 1700000001\n"), "1");
+        node.write(&format!("CONNECT\naccept-version:1.2\nhost:h\npacketboat-node:dmz\n\n\0{batch}"))
+            .await;
 
         let response = node.read_to_end().await;
+        assert!(response.starts_with("ERROR") && response.contains(wire::UPGRADE_REMEDY), "{response}");
         assert!(!response.contains("RECEIPT"), "{response}");
-        assert!(response.contains("\nreceipt-id:2\npacketboat-refused:batch\n"), "{response}");
-        rig.stop();
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_node_that_has_reported_its_backlog_supports_rejection_receipts() {
-    with_server(settings_with_peers(), async |rig: TestStompServer| {
-        let mut node = rig.connect_node_with_headers("dmz", "").await;
-        let looping_frame =
-            batch_frame(&plain_batch("web", 1, &["us-east", "web", "us-east"], "a 1 1700000001\n"), "1");
-        for frame in [looping_frame.replacen("\n\n", "\npacketboat-waiting:1\\c5\n\n", 1), looping_frame] {
-            node.write(&frame).await;
-            node.read_until(&rejection_receipt("1", "loop\\c it has passed `us-east` twice"))
-                .await;
-        }
         rig.stop();
     })
     .await;

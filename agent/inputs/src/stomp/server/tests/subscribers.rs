@@ -364,7 +364,7 @@ async fn nodes_get_batches_as_they_are_stored() {
             assert_eq!(header_value(&head, "packetboat-mesh"), "acme");
             assert_eq!(header_value(&head, "packetboat-hops"), "us-east");
             assert_eq!(header_value(&head, "packetboat-seq"), "1-1");
-            assert_eq!(header_value(&head, "content-encoding"), "zstd");
+            assert_eq!(header_value(&head, "content-encoding"), "series");
 
             // When a node rejects a batch with a reason, the batch is set aside immediately.
             let id = header_value(&head, "ack").to_owned();

@@ -6,8 +6,6 @@ use topology::model::{PasscodeHashSetting, User};
 
 use super::*;
 
-const DMZ_NODE_HEADERS: &str = "packetboat-wire:1\npacketboat-node:dmz\npacketboat-knows:refused-receipt\n";
-
 /// `web` may send names below `web.`, `ops` may subscribe, and `dmz` is the node of that name.
 pub(super) fn test_users() -> [User; 3] {
     let user = |login: &str, send: bool, prefixes: &[&str], subscribe: bool, node: Option<&str>| {
@@ -140,7 +138,7 @@ async fn a_reader_may_not_send() {
 
 #[tokio::test]
 async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
-    let claim = "packetboat-wire:1\npacketboat-node:dmz\n";
+    let claim = &nodes::node_headers("dmz");
     let batch =
         |origin: &str, lines: &str| nodes::batch_frame(&nodes::plain_batch(origin, 1, &[origin], lines), "1");
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
@@ -160,7 +158,7 @@ async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
         assert_eq!(origins, ["us-east", "dmz"]);
 
         let mut other = rig
-            .send_login("dmz", "passcode of dmz", "packetboat-node:bank\n")
+            .send_login("dmz", "passcode of dmz", &nodes::node_headers("bank"))
             .await;
         let response = other.read_to_end().await;
         assert!(error_text(&response).contains("give each node its own user"), "{response}");
@@ -172,7 +170,7 @@ async fn only_a_node_forwards_batches_and_only_under_its_own_name() {
 #[tokio::test]
 async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
-        let mut node = rig.connect_as_user("dmz", DMZ_NODE_HEADERS).await;
+        let mut node = rig.connect_as_user("dmz", &nodes::node_headers("dmz")).await;
         let lines = "dmz.a 1 1700000000\n".repeat(999) + "bank.a 1 1700000000\n";
         node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], &lines), "1"))
             .await;
@@ -197,7 +195,7 @@ async fn one_forbidden_metric_of_a_node_does_not_hold_up_the_others() {
 #[tokio::test]
 async fn a_node_sends_self_metrics_regardless_of_its_prefixes() {
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
-        let mut node = rig.connect_as_user("dmz", DMZ_NODE_HEADERS).await;
+        let mut node = rig.connect_as_user("dmz", &nodes::node_headers("dmz")).await;
         let self_metric = "carbon.packetboat.dmz.backlog 1 1700000000\n";
         node.write(&nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], self_metric), "1"))
             .await;
@@ -223,7 +221,7 @@ async fn a_node_sends_self_metrics_regardless_of_its_prefixes() {
 #[tokio::test]
 async fn rejected_lines_of_a_node_beyond_the_limit_count_as_dropped() {
     with_access_control(serving_settings_with_peers(), access_with_users(), async |rig: TestStompServer| {
-        let mut node = rig.connect_as_user("dmz", DMZ_NODE_HEADERS).await;
+        let mut node = rig.connect_as_user("dmz", &nodes::node_headers("dmz")).await;
         let lines = "dmz.a 1 1700000000\n".to_owned() + &"bank.a 1 1700000000\n".repeat(400);
         let batch = nodes::batch_frame(&nodes::plain_batch("dmz", 1, &["dmz"], &lines), "1");
 

@@ -61,7 +61,7 @@ pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
     /// between.
     fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
 
-    /// The raw size of a columnar message that suits the readers' speed, or `None` if a reader may be unable to decode it.
+    /// The raw size of a columnar message that suits the readers' speed, or `None` if another program may read it.
     fn columnar_message_bytes(&self) -> Option<usize>;
 
     /// The encoding of a message that starts with `batch`, if it cannot be columnar.

@@ -13,7 +13,7 @@ use crate::model::write_sanitized_segment;
 const NAME_FIELDS: &str = "action address addresses after_restart blocked_at blocked_link broker client database direction \
     delayed_by ends_at file fingerprint full_queues input kind le link mesh move_targets name node origin queue queue_at revision rule \
     severity silent_readers site spool_dir state subject target tense to top_client topology trouble version \
-    waits_for login duplicate_agents paced_links outdated_readers agent backlog counter evidence instances server setting stale_instances";
+    waits_for login duplicate_agents paced_links agent backlog counter evidence instances server setting stale_instances";
 /// The fields that hold free text or metric names.
 const MESSAGE_FIELDS: &str = "error example growing hint last_error prefix prefixes reason remedy text";
 /// The additional fields of the log, including those that systemd writes.

@@ -17,7 +17,6 @@
 //! the agent's runs. A run is one start of a link. Its ID is 128 random bits, which only the readers of the data queue
 //! see.
 
-mod columnar;
 mod negotiation;
 mod reader_pace;
 pub(crate) mod receiver;
@@ -34,6 +33,7 @@ use std::time::Duration;
 
 use forwarder::endpoints::EndpointHealth;
 use forwarder::pace::CatchUpPacer;
+use forwarder::wire::UPGRADE_REMEDY;
 use forwarder::{Epoch, Lane};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,6 @@ use spool::LinkMode;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::columnar::ReaderColumnarSupport;
 use self::negotiation::ModeNegotiation;
 use self::reader_pace::ReaderPaces;
 use self::reply::AckReply;
@@ -105,9 +104,6 @@ pub struct AcksView {
     pub silent_readers: BTreeMap<String, Vec<String>>,
     /// The links that are waiting for acknowledgements before they send more.
     pub paced_links: Vec<String>,
-    /// The readers of `columnar` links that cannot decode that encoding.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub outdated_readers: BTreeSet<String>,
     /// The reply queues that this node may not use.
     pub refusals: Vec<ReplyQueueRejection>,
     /// For how long each broker has kept this reader's session open without confirming its replies.
@@ -134,7 +130,8 @@ pub struct ReplyQueueRejection {
 struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
-    columnar_support: ReaderColumnarSupport,
+    /// Whether the log has named a reader that is too old for this release.
+    has_reported_old_reader: bool,
     /// `None` with an explicit `acks: end-to-end`.
     negotiation: Option<ModeNegotiation>,
     /// Whether a reply has arrived that the negotiation has yet to see.
@@ -247,8 +244,6 @@ impl AckTracker {
                     view.unheard_readers.insert(reader.clone());
                 }
             }
-            view.outdated_readers
-                .extend(link.columnar_support.blocking_readers().cloned());
         }
 
         for ((broker, direction), error) in state.rejections.clone() {
@@ -348,6 +343,15 @@ impl LinkAckState {
 
     fn on_reply(&mut self, reply: &AckReply, now: Instant) {
         let Some(run) = self.run else { return };
+
+        // Such a reader counts as silent, so that a link with the default settings sends it text.
+        if !reply.reads_columnar {
+            if !std::mem::replace(&mut self.has_reported_old_reader, true) {
+                tracing::warn!(node = reply.reader, "a reader runs an unsupported release: {UPGRADE_REMEDY}");
+            }
+            return;
+        }
+
         let messages = &reply.messages;
         let latest_arrivals = messages.arrived.each_ref().map(|lane| lane.highest(run));
         let has_arrival = latest_arrivals.iter().any(Option::is_some);
@@ -361,8 +365,6 @@ impl LinkAckState {
         }
 
         self.has_new_reply = true;
-        self.columnar_support
-            .on_reply(&reply.reader, reply.reads_columnar, now);
 
         // The readers can set the pace only through the window, which a shared queue does without.
         let feedback = self.reader_paces.on_reply(&reply.reader, reply.pace, now);

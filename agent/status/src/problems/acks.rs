@@ -137,7 +137,7 @@ fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<
         .iter()
         .any(|reader| status.acks.unheard_readers.contains(reader))
     {
-        remedy += ". A consumer needs version 0.3.0 or later, and this agent in its topology";
+        remedy += ". A consumer needs this agent in its topology";
     }
 
     let view = status.links.iter().find(|view| view.name == link.name);
@@ -166,16 +166,11 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
         text += &format!("; {} waiting", format_metric_count(report.backlog.lines));
     }
 
-    let mut remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
+    let remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
         let advice =
             "the consumers are running, but have not written them yet. Run `packetboat status` there";
         append_pace(advice, link.catch_up_limit.filter(|&limit| limit == CatchUpLimit::CacheFull))
     });
-    if !status.acks.outdated_readers.is_empty() {
-        let readers = format_name_list(status.acks.outdated_readers.iter().map(String::as_str));
-        remedy +=
-            &format!(". Upgrade or stop {readers}, which cannot decode the columnar messages in the queue");
-    }
 
     Some(
         StatusProblem::new(ProblemKind::AcksOverdue, Severity::Warning, link_subject(report), text, remedy)

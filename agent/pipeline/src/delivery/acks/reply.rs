@@ -40,14 +40,14 @@ const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
 #[serde(from = "FlatAckReply")]
 pub struct AckReply {
     pub(super) reader: String,
-    /// The send time, on the reader's clock. Releases before 0.4.0 do not report it.
+    /// The send time, on the reader's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) sent_ms: Option<WallTime>,
     /// Whether the agent's recent watermarks have all gone to other readers.
     pub(super) wants_watermark: bool,
-    /// Whether the reader decodes columnar messages. Releases before 0.4.0 do not.
+    /// True in every supported release. The previous release sends columnar messages only to readers that say so.
     pub(super) reads_columnar: bool,
-    /// The agent's lines that the reader has rejected since it started. Releases before 0.6.0 do not report them.
+    /// The agent's lines that the reader has rejected since it started.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) rejected_lines: u64,
     /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.

@@ -271,12 +271,6 @@ impl EndToEndAckRequester for LaneAckRequester {
             if self.link.negotiates_encoding() && !state.is_read_only_by_nodes() {
                 return None;
             }
-            if !state
-                .columnar_support
-                .poll_is_supported(&self.link.name, &state.readers, Instant::now())
-            {
-                return None;
-            }
 
             let messages_per_window = MESSAGES_PER_READER * state.readers.len().max(1);
             Some(state.window.limit_bytes(self.lane) / messages_per_window)

@@ -558,11 +558,9 @@ pub enum LinkEncoding {
     Plain,
     /// The zstd frames as they are stored. Only Packetboat can read them.
     Zstd,
-    /// Like `Zstd`, but remote write requests are not converted to lines. Releases up to `4ca7728` leave such messages
-    /// in the broker.
+    /// Like `Zstd`, but remote write requests are not converted to lines.
     RemoteWrite,
-    /// Like `RemoteWrite`, but several batches are compressed together, column by column. Releases before 0.4.0 leave such
-    /// messages in the broker.
+    /// Like `RemoteWrite`, but several batches are compressed together, column by column.
     Columnar,
 }
 

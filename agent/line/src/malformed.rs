@@ -178,7 +178,7 @@ mod tests {
         }
     }
 
-    /// An older node has already acknowledged these lines.
+    /// Another node has already acknowledged these lines.
     #[test]
     fn malformed_lines_from_another_node_are_accepted() {
         let lines = "web.net 1234 5678\n\"users\": 3 1700000000\n\u{feff}a 1 1700000000\n";

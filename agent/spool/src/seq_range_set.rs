@@ -177,17 +177,6 @@ impl SeqRangeSet {
         Self(spans).difference(self)
     }
 
-    /// The numbers below the minimum of the same epoch in `other`.
-    pub fn below_lowest_of(&self, other: &Self) -> Self {
-        let mut exclusions = RangesByEpoch::new();
-        for (epoch, lowest) in other.lowest_per_epoch() {
-            // The subtraction adds 1 to the end of a range, which must not overflow.
-            exclusions.insert(epoch.to_owned(), vec![(lowest, u64::MAX - 1)]);
-        }
-
-        self.difference(&Self(exclusions))
-    }
-
     /// The number of batches.
     pub fn count(&self) -> u64 {
         self.epochs()

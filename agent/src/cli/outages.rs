@@ -468,7 +468,7 @@ mod tests {
         };
         assert!(
             serde_json::json!(OutageHistoryJsonLine::Gap(&gap))["hole"].is_object(),
-            "the JSON key of 0.2.0"
+            "a released JSON key"
         );
 
         let outages = [(stalled, 0), (outage, 367_095)];

@@ -36,18 +36,18 @@ pub struct PeerHealthReport {
     pub(crate) loaded_ms: WallTime,
     /// The time until its spool is full.
     pub(crate) full_seconds: Option<u64>,
-    /// How long an outage its empty spool could buffer. Releases before 0.5.0 do not report it.
+    /// How long an outage its empty spool could buffer.
     #[serde(rename = "holds_seconds")]
     pub(crate) capacity_seconds: Option<u64>,
     /// The time until its longest backlog has drained.
     pub(crate) drain_seconds: Option<u64>,
-    /// The metrics at a broker that no reader has acknowledged. Releases before 0.4.0 do not report them.
+    /// The metrics at a broker that no reader has acknowledged.
     pub(crate) unacknowledged_metrics: Option<i64>,
     #[serde(rename = "disk_room_bytes")]
     pub(crate) disk_available_bytes: Option<u64>,
     /// The time until the earliest certificate expiry.
     pub(crate) certificate_expiry_seconds: Option<i64>,
-    /// The longest round trip among its links. Releases before 0.6.0 do not report it.
+    /// The longest round trip among its links.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<f64>,
     /// The highest retransmission ratio among its links.

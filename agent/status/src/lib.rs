@@ -91,7 +91,7 @@ pub struct NodeStatus {
     pub login_owners: BTreeMap<String, String>,
     /// The version of its program.
     pub version: String,
-    /// The commit that the program was built from. Releases before 0.2.0 do not report it.
+    /// The commit that the program was built from.
     pub revision: Option<String>,
     /// When the snapshot was taken, by the node's clock.
     pub now_ms: WallTime,
@@ -159,7 +159,7 @@ pub struct NodeStatus {
     pub draining_since_ms: Option<WallTime>,
     /// Whether a draining agent has yet to tell its next hops that it is empty.
     pub is_drain_unannounced: bool,
-    /// `None` for a node without a topology file, and for releases before 0.2.0.
+    /// `None` for a node without a topology file.
     pub topology: Option<LoadedTopologyView>,
     /// Set if the last reload did not fully apply the topology file.
     pub stale_topology: Option<IncompleteTopologyReload>,
@@ -172,7 +172,7 @@ pub struct NodeStatus {
     /// The clients whose lines or sessions were rejected recently.
     #[serde(rename = "troubled_clients")]
     pub client_errors: Vec<ClientErrorView>,
-    /// The clients whose OTLP resources collide. Release 0.2.0 could not parse them in [`Self::client_errors`].
+    /// The clients whose OTLP resources collide.
     #[serde(default)]
     pub otlp_collisions: Vec<ClientErrorView>,
     /// One of the series that rules have recently merged.
@@ -180,7 +180,7 @@ pub struct NodeStatus {
     pub rule_collision: Option<RuleCollisionView>,
     /// The spool directory.
     pub spool_dir: PathBuf,
-    /// When an agent's spool was created. `None` if a release before 0.3.0 created it.
+    /// When an agent's spool was created. `None` if the spool does not record it.
     pub spool_created_ms: Option<WallTime>,
     /// The backlogs, counters and size of the spool.
     pub spool: SpoolReport,
@@ -329,7 +329,7 @@ pub struct OutageView {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SpoolForecastView {
-    /// The used space, without the held metrics that make way for a backlog. Releases before 0.6.0 do not report it.
+    /// The used space, without the held metrics that make way for a backlog.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
     /// When the spool became full. `None` if it is not full.

@@ -139,12 +139,15 @@ impl NextHopDetails {
 
     /// The components behind this next hop. A failover list of agents has several.
     pub(crate) fn components(&self) -> Vec<Component> {
-        match (self.kind, &self.database) {
-            (NextHopKind::Agent, _) => self.name.split(',').map(Component::node).collect(),
-            (NextHopKind::Broker, _) => self.name.split(',').map(Component::broker).collect(),
-            (_, Some(database)) => vec![Component::database(database)],
-            // Releases before 0.2.0 report only the addresses.
-            (_, None) => vec![Component::database(&self.addresses.join(", "))],
+        match self.kind {
+            NextHopKind::Agent => self.name.split(',').map(Component::node).collect(),
+            NextHopKind::Broker => self.name.split(',').map(Component::broker).collect(),
+            NextHopKind::Graphite | NextHopKind::Prometheus => self
+                .database
+                .as_deref()
+                .map(Component::database)
+                .into_iter()
+                .collect(),
         }
     }
 

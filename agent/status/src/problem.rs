@@ -17,7 +17,7 @@ pub use kind::ProblemKind;
 /// A condition that an operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusProblem {
-    /// What is wrong. Releases before 0.4.0 report neither the kind nor the component.
+    /// What is wrong.
     #[serde(default)]
     pub kind: ProblemKind,
     /// The component at fault.
@@ -46,9 +46,6 @@ pub struct StatusProblem {
     #[serde(default)]
     #[serde(rename = "tense")]
     pub(crate) phase: ProblemImpactTiming,
-    /// Whether another node's expired certificate could explain this problem. Only release 0.3.0 reads it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_tls_failure: bool,
 }
 
 /// Where a problem was observed.

@@ -44,6 +44,7 @@ pub(crate) use finding::{Finding, group_late_sites};
 pub(crate) use graph::{DeliveryGraph, Edge};
 pub(crate) use link_advisor::find_failed_endpoint;
 pub(crate) use links::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
+pub(crate) use node::diagnose_release;
 pub(crate) use node::local_clock_problem;
 pub(crate) use suspects::set_suspected_component;
 
@@ -71,7 +72,6 @@ impl StatusProblem {
             since_ms: None,
             remedy,
             phase: ProblemImpactTiming::Present,
-            is_tls_failure: false,
         }
     }
 
@@ -154,6 +154,12 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(links::diagnose_links(status));
     problems.extend(acks::diagnose_acks(status));
     problems.extend(node::diagnose_silent_peers(status));
+    problems.extend(
+        status
+            .peer_health
+            .iter()
+            .filter_map(|peer| diagnose_release(&peer.name, &peer.version)),
+    );
     problems.extend(topologies::diagnose_topology_drift(status));
     problems.extend(topologies::diagnose_tolerated_errors(status));
     problems.extend(node::diagnose_clock_skew(status));

@@ -63,7 +63,7 @@ impl SiteMonitor {
 
     pub(crate) fn to_saved(&self) -> SavedSiteHistory {
         SavedSiteHistory {
-            holes: self.gaps.to_saved(),
+            holes: self.gaps.to_vec(),
             stall_seconds: self.progress.stall_seconds(),
         }
     }

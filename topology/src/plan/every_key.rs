@@ -181,8 +181,8 @@ agents.a.forward.1.match | web.** | Reroute a: `web.**`
 agents.a.forward.0.queue | /queue/b | Orphan a: no link will send the backlog of `mq`
 agents.a.forward.0.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
 agents.a.forward.0.prefer_first | true | Reload a
-agents.a.forward.0.encoding | zstd | Note a: `mq` sends zstd
-agents.a.forward.0.encoding | columnar | Note a: `mq` sends columnar messages
+agents.a.forward.0.encoding | zstd | Note a: `mq` sends compressed
+agents.a.forward.0.encoding | columnar | Note a: `mq` sends compressed
 agents.a.forward.0.max_size | 100MB | Drop a: `mq` drops its oldest metrics beyond 100MB
 agents.a.forward.0.when_full | drop_oldest | nothing
 agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics queued for more than 7d

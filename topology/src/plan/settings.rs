@@ -77,16 +77,12 @@ fn report_link_changes(effects: &mut NodeChangeRecorder<'_>, old: &Link, new: &L
         (Upstream::Stomp(old_stomp), Upstream::Stomp(new_stomp)) => {
             let was_readable = old.encoding == LinkEncoding::Plain || old_stomp.is_agent;
             let is_readable = new.encoding == LinkEncoding::Plain || new_stomp.is_agent;
-            let becomes_columnar =
-                new.encoding == LinkEncoding::Columnar && (was_readable || old.encoding != new.encoding);
-            if becomes_columnar && !is_readable {
+            if was_readable && !is_readable {
                 add_note(
                     effects,
                     &prefix,
-                    "sends columnar messages, which only Packetboat 0.4.0 and later can read",
+                    "sends compressed messages, which only Packetboat consumers can read",
                 );
-            } else if was_readable && !is_readable {
-                add_note(effects, &prefix, "sends zstd, which only Packetboat consumers can read");
             }
             report_removed_tls(effects, &prefix, old_stomp, new_stomp);
         }

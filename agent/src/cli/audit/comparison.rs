@@ -189,16 +189,6 @@ impl<'a> MeshAuditReconciler<'a> {
             return finding;
         }
 
-        // Consumers from older releases keep records only while they have a ring.
-        let has_ring = to
-            .split(',')
-            .any(|name| self.paths.agent(name).is_some_and(|node| node.is_consumer));
-        let before_ring = if has_ring {
-            missing.below_lowest_of(&accepted)
-        } else {
-            SeqRangeSet::default()
-        };
-
         let (reason, unprovable) = if !all_responded {
             ("not provable, because a node cannot be reached", missing.clone())
         } else if is_broker {
@@ -207,7 +197,7 @@ impl<'a> MeshAuditReconciler<'a> {
             // A consumer keeps running without updating its record while its disk is full.
             ("not recorded by a consumer", missing.clone())
         } else {
-            ("no longer provable", evicted.union(&before_ring))
+            ("no longer provable", evicted)
         };
         finding.not_provable = missing.intersection(&unprovable);
         finding.unexplained = missing.difference(&unprovable);
@@ -321,7 +311,7 @@ impl<'a> MeshAuditReconciler<'a> {
 }
 
 /// Returns the `missing` numbers in epochs that a receiver may have evicted. A hub with many peers retains fewer epochs
-/// than each peer does. A `sender` from an older release reports no timestamps, so any of its epochs may be that old.
+/// than each peer does. An epoch without a timestamp may be that old.
 fn seqs_in_evicted_epochs(
     missing: &SeqRangeSet,
     sender: &AuditRecords,

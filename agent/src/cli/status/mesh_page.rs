@@ -77,7 +77,7 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
     };
 
     let watermark = match node.watermarks.first() {
-        Some(watermark) => watermark_age_cell(watermark.until_ms, watermark.aggregation_seconds, now),
+        Some(watermark) => watermark_age_cell(watermark.until_ms, now),
         None => TableCell::default(),
     };
 

@@ -240,7 +240,7 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
         rows.push(vec![
             TableCell::text(&watermark.origin),
             TableCell::text(&watermark.database),
-            watermark_age_cell(watermark.until_ms, watermark.aggregation_seconds, status.now_ms),
+            watermark_age_cell(watermark.until_ms, status.now_ms),
             TableCell::text(watermark.waits_for.as_deref().unwrap_or_default()),
         ]);
     }
@@ -251,16 +251,11 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
 }
 
 /// Formats the age of a watermark.
-pub(super) fn watermark_age_cell(
-    until: Option<WallTime>,
-    aggregation_seconds: u64,
-    now: WallTime,
-) -> TableCell {
+pub(super) fn watermark_age_cell(until: Option<WallTime>, now: WallTime) -> TableCell {
     match until {
         None => TableCell::number("unknown").with_tone(TerminalTextStyle::Faint),
         Some(until) => {
-            let lag_seconds = now.since(until).as_secs().saturating_sub(aggregation_seconds);
-            let tone = if lag_seconds >= LATE_THRESHOLD.as_secs() {
+            let tone = if now.since(until) >= LATE_THRESHOLD {
                 TerminalTextStyle::Warning
             } else {
                 TerminalTextStyle::Plain
@@ -476,7 +471,7 @@ mod tests {
             mesh: "acme".to_owned(),
             name: "us-east".to_owned(),
             kind: serde_json::from_value(kind.into()).unwrap(),
-            version: "0.1.0".to_owned(),
+            version: "0.7.0".to_owned(),
             now_ms: WallTime(NOW_MS),
             ..NodeStatus::default()
         }
@@ -568,7 +563,7 @@ mod tests {
         };
 
         insta::assert_snapshot!(render_node_status(&status, &TerminalCapabilities::default(), None), @r"
-        agent us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
+        agent us-east of mesh acme, packetboat 0.7.0, at 2026-12-17 07:02 UTC
 
         CRITICAL  link eu: down for 2h; 3,100,000 metrics wait (since 05:02)
                   try `nc -vz mq 61613`
@@ -631,7 +626,7 @@ mod tests {
         let status = NodeStatus { links: vec![link], ..empty_status("consumer") };
 
         insta::assert_snapshot!(render_node_status(&status, &TerminalCapabilities::default(), None), @r"
-        consumer us-east of mesh acme, packetboat 0.1.0, at 2026-12-17 07:02 UTC
+        consumer us-east of mesh acme, packetboat 0.7.0, at 2026-12-17 07:02 UTC
 
         OK        no problems
 

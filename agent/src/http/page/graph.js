@@ -65,13 +65,11 @@ function nodesOf({ node }, { sends_to, fetches_from }) {
   return known.length > 0 ? known : names;
 }
 
-/** Older releases report only addresses, and a ring's name contains only the address of its first shard. */
+/** A ring's name contains only the address of its first shard. */
 function databaseOf({ database, database_name, name }, { writes_to }) {
-  const addresses = (database_name ?? "").split(", ");
   const all = writes_to.filter(({ kind }) => kind === database);
   return (
     all.find((it) => it.name === database_name) ??
-    all.find((it) => it.name.split(", ").some((address) => addresses.includes(address))) ??
     all.find((it) => it.name.includes("in a ring")) ??
     all[0] ?? { kind: database, name: database_name ?? name }
   );

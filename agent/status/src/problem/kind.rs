@@ -159,13 +159,15 @@ pub enum ProblemKind {
     NextHopCertificateExpiring,
     /// The running topology differs from the node's file.
     TopologyNotApplied,
-    /// The node runs a topology that `topology check` rejects.
+    /// A setting in the topology has no effect.
     TopologyInvalid,
     /// Nodes run different topologies.
     TopologyMismatch,
 
     /// A node is dead, hung, silent or lost.
     NodeDown,
+    /// A node runs a release that is too old for this one.
+    NodeOutdated,
     /// A node or a management API returns an unexpected response.
     NodeStatusInvalid,
     /// A broker reports a resource alarm.
@@ -179,7 +181,7 @@ pub enum ProblemKind {
     /// The survey could not cover the whole mesh.
     SurveyIncomplete,
 
-    /// Another release reported no kind, or one that this release does not support.
+    /// Another release reported a kind that this release does not support.
     #[default]
     #[serde(other)]
     Unknown,

@@ -142,10 +142,7 @@ fn client_group_problem(
 
     let kind = client_problem_kind(status, error);
     let start = clients.iter().map(|client| client.first_ms).min();
-    let mut problem =
-        StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(start);
-    problem.is_tls_failure = kind == ProblemKind::ClientTlsFailed;
-    problem
+    StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(start)
 }
 
 fn client_problem_kind(status: &NodeStatus, error: ClientErrorKey<'_>) -> ProblemKind {

@@ -314,7 +314,7 @@ impl LinkRemedyAdvisor {
             }
             NextHopKind::Broker if self.next_hop.is_uncompressed => format!(
                 "{bottleneck}. If bandwidth is limited, set `encoding: columnar` on the link: it cuts traffic to 1/10 \
-                 or less, but only Packetboat 0.4.0 and later can read it"
+                 or less, but only Packetboat can read it"
             ),
             NextHopKind::Agent if self.next_hop.is_uncompressed => format!(
                 "{bottleneck}. If bandwidth is limited, remove `encoding: plain` from the link to cut traffic to 1/40"

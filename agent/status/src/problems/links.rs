@@ -119,11 +119,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
     }
 
     let kind = link_outage_kind(status, link);
-    let mut problem =
-        StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(link.since_ms);
-    problem.is_tls_failure =
-        link.state == LinkState::Down && failure_kind(link) == LinkErrorKind::Credentials;
-    problem
+    StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(link.since_ms)
 }
 
 /// Whether `link` has been up too briefly to have delivered anything but the backlog of its outage.

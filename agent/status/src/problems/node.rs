@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forwarder::wire::{UPGRADE_REMEDY, is_unsupported_release};
 use forwarder::{ClockOffset, RoundedDuration};
 
 use super::{
@@ -97,4 +98,22 @@ pub(super) fn format_clock_offset(offset: ClockOffset) -> String {
     let seconds = (offset.abs().as_secs() + 5) / 10 * 10;
     let direction = if offset.0 > 0 { "ahead of" } else { "behind" };
     format!("{} {direction}", RoundedDuration(Duration::from_secs(seconds)))
+}
+
+/// The node `name` runs a `version` that is too old for this release.
+pub(crate) fn diagnose_release(name: &str, version: &str) -> Option<StatusProblem> {
+    if !is_unsupported_release(version) {
+        return None;
+    }
+
+    let subject = ProblemSubject::Node(name.to_owned());
+    let text = format!("runs Packetboat {version}, which this release does not support");
+    let problem = StatusProblem::new(
+        ProblemKind::NodeOutdated,
+        Severity::Warning,
+        subject,
+        text,
+        UPGRADE_REMEDY.to_owned(),
+    );
+    Some(problem.with_component(Component::node(name)))
 }

@@ -172,8 +172,7 @@ fn unverified_remedy(reason: UnverifiedDeliveryReason) -> &'static str {
     match reason {
         UnverifiedDeliveryReason::SpoolReplaced => {
             "any backlog in the old spool has not been delivered. If you still have the old directory, \
-             `packetboat spool export` prints its metrics. Nothing is missing if the agent was drained first, which \
-             only release 0.5.0 or later reports"
+             `packetboat spool export` prints its metrics. A drain before the replacement prevents this"
         }
         UnverifiedDeliveryReason::Unrecorded => {
             "either the broker lost them, or a subscriber with unavailable records read them, such as a \

@@ -100,7 +100,7 @@ fn describe_sender_delay(feed: &FeedSnapshot, origin: &str, site_time: WallTime)
     }
 
     let Some(sent_at) = feed.latest_sent_at else {
-        return format!("no watermark received from {sender}; releases before 0.2.0 send none");
+        return format!("no watermark received from {sender}");
     };
 
     let age = site_time.since(sent_at);

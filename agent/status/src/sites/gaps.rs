@@ -70,6 +70,7 @@ impl DeliveryGapHistory {
     pub(super) fn from_saved(saved_gaps: Vec<DeliveryGap>) -> Self {
         let mut history = Self::default();
         for mut gap in saved_gaps {
+            // Some releases saved a permanent gap with both times.
             if gap.resumed_ms.is_some() {
                 gap.filled_ms = None;
             }
@@ -84,15 +85,6 @@ impl DeliveryGapHistory {
             }
         }
         history
-    }
-
-    /// Gives each permanent gap a `filled_ms`, because releases before 0.4.0 would otherwise reopen it.
-    pub(super) fn to_saved(&self) -> Vec<DeliveryGap> {
-        let mut gaps = self.to_vec();
-        for gap in &mut gaps {
-            gap.filled_ms = gap.closed_at();
-        }
-        gaps
     }
 
     /// Updates the gaps from the `watermarks` of all origins and databases at `now`.
@@ -195,11 +187,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_saved_permanent_gap_is_closed_for_older_releases() {
-        let gaps = vec![DeliveryGap { resumed_ms: Some(WallTime(9)), ..DeliveryGap::default() }];
-        let saved_gaps = DeliveryGapHistory::from_saved(gaps.clone()).to_saved();
+    fn a_permanent_gap_that_was_saved_as_filled_stays_permanent() {
+        let permanent = DeliveryGap { resumed_ms: Some(WallTime(9)), ..DeliveryGap::default() };
+        let saved = DeliveryGap { filled_ms: Some(WallTime(9)), ..permanent.clone() };
 
-        assert_eq!(saved_gaps[0].filled_ms, Some(WallTime(9)));
-        assert_eq!(DeliveryGapHistory::from_saved(saved_gaps).to_vec(), gaps);
+        assert_eq!(DeliveryGapHistory::from_saved(vec![saved]).to_vec(), [permanent]);
     }
 }

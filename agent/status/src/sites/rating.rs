@@ -27,7 +27,7 @@ pub enum SiteWatermarkStatus {
     Unverified,
     /// The watermark is recent.
     Current,
-    /// The first watermark is not due yet, or the node's version does not classify sites.
+    /// The first watermark is not due yet.
     #[default]
     #[serde(other)]
     Unknown,
@@ -43,8 +43,6 @@ pub struct WatermarkView {
     pub database: String,
     /// The watermark for the metrics that this node writes, or `None` if it is unknown.
     pub until_ms: Option<WallTime>,
-    /// The part of its age that is due to aggregates. Only release 0.4.0 reports more than 0.
-    pub aggregation_seconds: u64,
     /// The number of nodes that write the origin's metrics to the database. The database's watermark is the minimum
     /// across these nodes.
     pub writers: usize,

@@ -533,10 +533,7 @@ fn a_gap_has_its_range_and_the_time_at_which_it_was_filled() {
 #[test]
 fn a_feed_without_watermarks_is_named_together_with_an_unreachable_competitor() {
     let mut c1 = TestNode::new(BROKER_TOPOLOGY, "c1");
-    assert_eq!(
-        c1.update_and_view(at_second(10)).waits_for.unwrap(),
-        "no watermark received from us; releases before 0.2.0 send none"
-    );
+    assert_eq!(c1.update_and_view(at_second(10)).waits_for.unwrap(), "no watermark received from us");
 
     c1.watermark_tracker
         .set_competitor_query_errors([("c2".to_owned(), "no route".to_owned())].into());

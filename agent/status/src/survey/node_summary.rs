@@ -75,7 +75,7 @@ pub(crate) struct MeshLinkSummary {
     pub(crate) node: String,
     /// The kind of database that the link writes to.
     pub(crate) database: Option<&'static str>,
-    /// The database name. Releases before 0.2.0 report only its addresses.
+    /// The database name.
     pub(crate) database_name: Option<String>,
     /// Whether the link pulls metrics from `node`.
     pub(crate) fetches: bool,
@@ -161,13 +161,8 @@ fn bounded_edges(status: &NodeStatus) -> Vec<Edge> {
 }
 
 fn worst_problems(status: &NodeStatus) -> Vec<StatusProblem> {
-    // The first release reports neither its problems nor its spool directory.
-    let is_first_release = status.problems.is_empty() && status.spool_dir.as_os_str().is_empty();
-    let mut problems = if is_first_release {
-        diagnose_legacy_node(status)
-    } else {
-        [&status.problems[..], &status.consequences[..]].concat()
-    };
+    let mut problems = [&status.problems[..], &status.consequences[..]].concat();
+    problems.extend(problems::diagnose_release(&status.name, &status.version));
 
     // The survey combines the watermarks and estimates of all writers, and compares all topologies.
     problems.retain(|problem| {
@@ -200,24 +195,6 @@ fn top_producers(status: &NodeStatus) -> Vec<ProducerSummary> {
             metrics_per_second: producer.metrics_per_second,
         })
         .collect()
-}
-
-/// Diagnoses a node whose release reports no problems. It does not report its next hops either, so the remedies are
-/// generic.
-fn diagnose_legacy_node(status: &NodeStatus) -> Vec<StatusProblem> {
-    let mut problems = problems::diagnose_node(status);
-    for problem in &mut problems {
-        let link = status
-            .links
-            .iter()
-            .find(|link| problem.subject == ProblemSubject::Link(link.name.clone()));
-        let error_prefix = match link.and_then(|link| link.last_error.as_ref()) {
-            Some(error) => problems::replace_backticks(error) + ". ",
-            None => String::new(),
-        };
-        problem.remedy = format!("{error_prefix}Check the node's log; its release does not report remedies");
-    }
-    problems
 }
 
 impl MeshLinkSummary {

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use forwarder::WallTime;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use pipeline::delivery::LATE_THRESHOLD;
 use topology::model::{MeshRoster, RosterMember};
 
 use super::fetch::{NodeQueryError, NodeQueryErrorKind};
@@ -15,7 +14,7 @@ use super::node_summary::SurveyedNodeSummary;
 use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::estimates::SpoolEstimate;
 use crate::health::PeerHealthReport;
-use crate::sites::{BEHIND_THRESHOLD, STALL_TIMEOUT, SiteWatermarkStatus, WatermarkView};
+use crate::sites::WatermarkView;
 use crate::{NodeStatus, truncate_text};
 
 /// Each broker query uses one connection at a time.
@@ -292,14 +291,10 @@ fn record_writer_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name
         let until_ms = watermark
             .until_ms
             .filter(|until| (WallTime::EPOCH..=status.now_ms).contains(until));
-        let state = match watermark.state {
-            SiteWatermarkStatus::Unknown => site_state_from_age(until_ms, status.now_ms),
-            state => state,
-        };
 
         writer.watermarks.insert(
             (watermark.origin.clone(), watermark.database.clone()),
-            WatermarkView { until_ms, waits_for, blocked_at, state, ..watermark.clone() },
+            WatermarkView { until_ms, waits_for, blocked_at, ..watermark.clone() },
         );
     }
 }
@@ -346,15 +341,5 @@ fn record_peer_reports(nodes: &mut HashMap<&str, SurveyedNode>, reporter: &str, 
             Some(previous_report) => Some(previous_report.merge(report)),
             None => Some(report),
         };
-    }
-}
-
-/// Rates a watermark from release 0.2.0, which does not report whether it is advancing.
-fn site_state_from_age(until: Option<WallTime>, now: WallTime) -> SiteWatermarkStatus {
-    match until.map(|until| now.since(until)) {
-        None => SiteWatermarkStatus::Unknown,
-        Some(age) if age < BEHIND_THRESHOLD => SiteWatermarkStatus::Current,
-        Some(age) if age < LATE_THRESHOLD + STALL_TIMEOUT => SiteWatermarkStatus::Behind,
-        Some(_) => SiteWatermarkStatus::Stalled,
     }
 }

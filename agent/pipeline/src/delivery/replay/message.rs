@@ -57,7 +57,7 @@ pub struct ReportedReplayProgress {
     pub(super) metrics: u64,
     /// An upper bound on how many of them are undelivered.
     pub(crate) remaining: u64,
-    /// The lines that readers have rejected while the replay was running. Releases before 0.6.0 do not report them.
+    /// The lines that readers have rejected while the replay was running.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) rejected: u64,
     pub(super) is_done: bool,

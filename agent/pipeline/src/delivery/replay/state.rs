@@ -61,7 +61,8 @@ pub struct GraphiteRestartRecord {
     /// How the contact broke.
     #[serde(default)]
     pub cause: ContactBreakCause,
-    /// The nearest equivalent of `cause` that release 0.4.0 can read.
+    /// The nearest equivalent of `cause`. The previous release cannot parse a record without it, and the next may omit it.
+    #[serde(default)]
     pub(super) evidence: DatabaseRestartEvidence,
     /// When this node noticed the break.
     pub detected_ms: WallTime,
@@ -81,9 +82,10 @@ pub struct GraphiteRestartRecord {
     pub reason: Option<String>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DatabaseRestartEvidence {
+    #[default]
     Refused,
     WriterCrashed,
     WriterRebooted,

@@ -279,9 +279,8 @@ impl FeedWatermarkState {
         let is_first = checkpoint.effective_sent_at.is_none();
         watermarks.retain(|origin, _| is_planned(origin) || is_first || (is_latest && claim.covers(origin)));
 
-        // A part removes only the origins that it covers. Releases before 0.4.0 send no spans, so only their first part
-        // removes origins.
-        if is_latest && (is_new || !claim.spans.is_empty()) {
+        // A part removes only the origins that it covers.
+        if is_latest {
             checkpoint.watermarks.retain(|origin, _| {
                 is_planned(origin) || watermarks.contains_key(origin) || !claim.covers(origin)
             });

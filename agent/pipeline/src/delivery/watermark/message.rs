@@ -49,7 +49,7 @@ pub(super) struct WatermarkClaim {
     /// The ranges of origin names that these parts of a split watermark cover. Empty if it is not split.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) spans: BTreeSet<AlphabeticalOriginRange>,
-    /// The origins whose `times` are held back by set-aside batches. Releases before 0.4.0 do not report them.
+    /// The origins whose `times` are held back by set-aside batches.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) set_aside: BTreeMap<String, SetAsideDelay>,
     /// For a sender with aggregates: how much older than its watermark the points in its open buckets can be.
@@ -131,10 +131,10 @@ pub struct WatermarkMessage {
     /// The send time, on the sender's clock.
     #[serde(rename = "told_ms")]
     pub(crate) sent_at: WallTime,
-    /// When the sender's process started. Releases before 0.4.0 do not report it.
+    /// When the sender's process started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) started_ms: Option<WallTime>,
-    /// When the sender's spool was created. `None` if it was created by a release before 0.3.0.
+    /// When the sender's spool was created. `None` if the spool does not record it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) spool_created_ms: Option<WallTime>,
     /// Whether the sender accepts no metrics and has delivered all that it had.
@@ -146,7 +146,7 @@ pub struct WatermarkMessage {
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replays: Option<Vec<ReportedReplayProgress>>,
-    /// `None` in the sender's first minute, and in releases before 0.5.0.
+    /// `None` in the sender's first minute.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) outlook: Option<BacklogOutlook>,
     /// The sender's clock offset from each reader whose clock is ahead of it.

@@ -45,7 +45,7 @@ pub(super) struct BrokerReconciliationState {
     /// The competing consumers that could not be queried in the last update, each with its error.
     pub(super) query_errors: HashMap<String, String>,
     /// The messages that each competing consumer is working on. `None` if it does not report them.
-    pub(super) in_progress_by_competitor: HashMap<String, Option<SeqRangeSet>>,
+    pub(super) in_progress_by_competitor: HashMap<String, SeqRangeSet>,
     /// Notified when a competing consumer is shutting down.
     competitor_departing: Arc<Notify>,
     /// Notified once the records of that consumer have been fetched.

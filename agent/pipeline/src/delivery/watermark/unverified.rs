@@ -121,7 +121,7 @@ impl UnverifiedDeliveryReason {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct FeedUnverifiedRanges {
-    /// By creation time. [`WallTime::EPOCH`] stands for a spool that was created before 0.3.0.
+    /// By creation time. [`WallTime::EPOCH`] stands for a spool that does not record it.
     spools: BTreeMap<WallTime, SenderSpoolGeneration>,
     /// The latest range with unrecorded messages.
     unrecorded: Option<UnverifiedRange>,

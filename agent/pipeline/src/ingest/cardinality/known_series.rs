@@ -17,8 +17,8 @@ const HEADER_BYTES: usize = 32;
 const RECORD_BYTES: usize = 9;
 /// The file is written in parts of at most this many series, so that it is never in memory as a whole.
 const MAX_SERIES_PER_PART: usize = 8192;
-/// The capacity of release 0.2.0.
-const MAX_NAMES_IN_V0_2: usize = 1_800_000;
+/// A file with exactly this many series was full when an earlier release wrote it.
+const FORMER_MAX_NAMES: usize = 1_800_000;
 /// A series expires after this many days without a metric, which is long enough for monthly jobs.
 const MAX_AGE_DAYS: u8 = 35;
 /// If more than this many series remain after expiry, series that were not seen yesterday are evicted too.
@@ -159,7 +159,7 @@ impl KnownSeriesSet {
 
     /// Whether an agent may have accepted series that did not fit into this set.
     pub(super) fn may_be_incomplete(&self) -> bool {
-        self.is_full() || self.len() == MAX_NAMES_IN_V0_2
+        self.is_full() || self.len() == FORMER_MAX_NAMES
     }
 
     /// Expires old series if `day` has changed, and returns whether it has. A clock jump counts as one day.

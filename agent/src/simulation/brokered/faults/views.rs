@@ -80,7 +80,7 @@ fn is_allowed(problem: &StatusProblem, component: &Component, culprits: &BTreeSe
 
 /// Checks that a remedy sends nobody to a healthy broker, and suggests no cause that the topology rules out.
 fn check_remedy(node: &str, problem: &StatusProblem, culprits: &BTreeSet<Component>) -> Option<String> {
-    let mut wrong_words = vec!["cluster", "0.4.0", "0.3.0", "max_rate"];
+    let mut wrong_words = vec!["cluster", "release", "max_rate"];
     if !culprits.contains(&Component::broker(BROKER)) {
         wrong_words.push("rabbitmq");
     }

@@ -559,7 +559,6 @@ fn a_site_that_cannot_be_queried_is_rated_by_its_watermark() {
 
     let stalled = ["site us: stalled; delivered to g:2003 only until 6m ago", "us critical"];
     assert_eq!(overview_for(Some("stalled")), stalled);
-    assert_eq!(overview_for(None), stalled, "the consumers run 0.2.0");
     assert_eq!(
         overview_for(Some("behind")),
         ["site us: catching up, ETA 5m; delivered to g:2003 only until 6m ago", "us warning"]

@@ -17,9 +17,6 @@ pub struct DatabaseWatermark {
     pub until_ms: Option<WallTime>,
     /// The age of the watermark.
     pub behind_seconds: Option<u64>,
-    /// The part of `behind_seconds` that is due to aggregates. Only release 0.4.0 reports more than 0.
-    #[serde(default)]
-    pub aggregation_seconds: u64,
     /// The reason why the watermark is late or unknown.
     pub waits_for: Option<String>,
     /// Whether the database only gets a best-effort copy.
@@ -55,7 +52,6 @@ pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [Mesh
             let watermark = DatabaseWatermark {
                 database: database.clone(),
                 until_ms: report.until_ms,
-                aggregation_seconds: report.aggregation_seconds,
                 behind_seconds: report.until_ms.map(|until| now.since(until).as_secs()),
                 waits_for,
                 is_copy: writer.copy_databases.contains(database),
@@ -85,7 +81,7 @@ pub(super) fn set_site_watermarks(results: &SurveyResults<'_>, nodes: &mut [Mesh
 
 fn explain_missing_watermark(writer: &str, node: &SurveyedNode) -> String {
     match node.response {
-        Ok(_) => format!("{writer} reports no watermark; it runs an older release or a different topology"),
+        Ok(_) => format!("{writer} reports no watermark; it runs a different topology"),
         Err(_) => format!("{writer} writes its metrics but cannot be queried"),
     }
 }

@@ -51,9 +51,8 @@ pub struct CompetitorSnapshot {
     /// When the consumers last wrote backlog from a broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     backlog_written_ms: Option<WallTime>,
-    /// The broker messages that the consumer is working on. Releases before 0.3.0 do not report them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(in crate::delivery::watermark) in_progress: Option<SeqRangeSet>,
+    /// The broker messages that the consumer is working on.
+    pub(in crate::delivery::watermark) in_progress: SeqRangeSet,
 }
 
 impl WatermarkTracker {
@@ -127,7 +126,7 @@ impl WatermarkTracker {
             holes: [],
             downtimes: state.downtimes.entries.clone(),
             backlog_written_ms: state.arrivals.backlog_written_at,
-            in_progress: Some(in_progress),
+            in_progress,
         }
     }
 

@@ -26,7 +26,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use forwarder::source::subscription::UNACKED_MESSAGE_TIMEOUT;
 use forwarder::{TimeRange, WallTime};
 use spool::SeqRangeSet;
 
@@ -36,8 +35,6 @@ use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkSta
 /// A missing message is overdue once this many newer watermarks have arrived, which takes a minute. By then the broker
 /// has redelivered the messages of a dead reader, and the other readers have exchanged their records.
 pub(crate) const OVERDUE_TIMEOUT_WATERMARKS: u64 = 6;
-/// The number of watermarks, at one per 10 s, for which a reader can keep a message.
-const MAX_IN_PROGRESS_WATERMARKS: u64 = UNACKED_MESSAGE_TIMEOUT.as_secs() / 10;
 /// Messages count as lost only if they are mostly missing in ranges of at least this length.
 ///
 /// A broker loses consecutive messages. Scattered gaps suggest a reader that is not in the topology, because the broker
@@ -101,8 +98,8 @@ struct OverdueWatermark {
 /// The known state of a feed's readers, including this node.
 #[derive(Debug)]
 struct QueueReadersSnapshot {
-    /// The messages that they are working on. `None` if a reader runs 0.2.0, which does not report them.
-    in_progress: Option<SeqRangeSet>,
+    /// The messages that they are working on.
+    in_progress: SeqRangeSet,
     /// Whether every competitor responded to the last query.
     are_all_reachable: bool,
 }
@@ -185,20 +182,14 @@ impl FeedLossDetector {
         now: WallTime,
     ) -> Option<OverdueMessages> {
         let checkpoint = &feed.checkpoint;
-        let in_progress = readers.in_progress.clone().unwrap_or_default();
-        self.advance_timers(checkpoint, &in_progress, now);
+        self.advance_timers(checkpoint, &readers.in_progress, now);
 
-        // A reader that does not report its messages may still be working on them.
-        let timeout_watermarks = match readers.in_progress {
-            Some(_) => OVERDUE_TIMEOUT_WATERMARKS,
-            None => OVERDUE_TIMEOUT_WATERMARKS + MAX_IN_PROGRESS_WATERMARKS,
-        };
-        let watermark = self.newest_overdue_watermark(checkpoint, timeout_watermarks, average_lines)?;
+        let watermark = self.newest_overdue_watermark(checkpoint, average_lines)?;
 
         // If newer messages are unaccounted too, an unreachable competitor is probably still running and receiving its
         // share of the queue. Keep waiting, because its records will account for them once it responds again.
         let overdue_seqs = watermark.missing_seqs;
-        let unaccounted_seqs = feed.missing_seqs().difference(&in_progress);
+        let unaccounted_seqs = feed.missing_seqs().difference(&readers.in_progress);
         let is_incident_ongoing = overdue_seqs != unaccounted_seqs;
         if is_incident_ongoing && !readers.are_all_reachable {
             return None;
@@ -271,11 +262,10 @@ impl FeedLossDetector {
         }
     }
 
-    /// The newest pending watermark that still has missing messages after `timeout_watermarks` newer watermarks.
+    /// The newest pending watermark that still has missing messages after `OVERDUE_TIMEOUT_WATERMARKS` newer watermarks.
     fn newest_overdue_watermark(
         &self,
         checkpoint: &FeedWatermarkCheckpoint,
-        timeout_watermarks: u64,
         average_lines: u64,
     ) -> Option<OverdueWatermark> {
         let mut newest = None;
@@ -292,7 +282,7 @@ impl FeedLossDetector {
             total_lines = total_lines.saturating_add(new_lines);
             previous_claim = claim;
 
-            if timer.elapsed_watermarks >= timeout_watermarks && !missing_seqs.is_empty() {
+            if timer.elapsed_watermarks >= OVERDUE_TIMEOUT_WATERMARKS && !missing_seqs.is_empty() {
                 // Each message has at least one line.
                 let missing_lines = total_lines.max(missing_seqs.count());
                 newest = Some(OverdueWatermark { sent_at, missing_seqs, missing_lines });
@@ -341,18 +331,17 @@ fn has_complete_records(checkpoint: &FeedWatermarkCheckpoint) -> bool {
 
 /// The messages that this node or its `competitors` are working on, according to their `reports`.
 ///
-/// Returns `None` if a competitor has responded without listing its messages. A competitor that has not responded has no
-/// entry in `reports`, and is skipped.
+/// A competitor that has not responded has no entry in `reports`, and is skipped.
 fn in_progress_at_any_reader(
     own_messages: SeqRangeSet,
     competitors: &[String],
-    reports: &HashMap<String, Option<SeqRangeSet>>,
-) -> Option<SeqRangeSet> {
+    reports: &HashMap<String, SeqRangeSet>,
+) -> SeqRangeSet {
     let mut messages = own_messages;
     for competitor in competitors {
         if let Some(report) = reports.get(competitor) {
-            messages = messages.union(report.as_ref()?);
+            messages = messages.union(report);
         }
     }
-    Some(messages)
+    messages
 }

@@ -60,8 +60,8 @@ impl Mesh {
         self
     }
 
-    /// Surveys the mesh. Nodes of a release before 0.4.0 do not classify their problems.
-    fn survey(&self, is_old_release: bool) -> MeshOverview {
+    /// Surveys the mesh.
+    fn survey(&self) -> MeshOverview {
         let roster = roster();
         let mut results = SurveyResults::new(&roster);
         for member in &roster.members {
@@ -69,15 +69,7 @@ impl Mesh {
         }
 
         for (name, status) in &self.0 {
-            let mut json = json!(NodeStatus { problems: diagnose_node(status), ..status.clone() });
-            if is_old_release {
-                for problem in json["problems"].as_array_mut().unwrap() {
-                    problem
-                        .as_object_mut()
-                        .unwrap()
-                        .retain(|key, _| key != "kind" && key != "component");
-                }
-            }
+            let json = json!(NodeStatus { problems: diagnose_node(status), ..status.clone() });
             record_status(&mut results, name, json);
         }
         MeshOverview::from_results("m", results, WallTime(NOW_MS))
@@ -86,7 +78,7 @@ impl Mesh {
     /// Asserts that exactly these components have a problem and are shown as at fault.
     #[track_caller]
     fn assert_at_fault(&self, expected: &[&str]) {
-        let overview = self.survey(false);
+        let overview = self.survey();
         let mut listed: Vec<_> = overview
             .problems
             .iter()
@@ -143,7 +135,7 @@ fn a_link_outage_belongs_to_the_remote_the_path_or_the_node() {
 
 #[test]
 fn everything_upstream_of_a_dead_carbon_names_it() {
-    let overview = without_carbon().survey(false);
+    let overview = without_carbon().survey();
 
     assert_eq!(Vec::from_iter(&overview.problems[0].affected), ["eu", "mq", "one", "two", "us"]);
     assert_eq!(overview.nodes[0].description, "affected by Graphite g:2003");
@@ -187,7 +179,7 @@ fn the_backlog_of_another_site_is_no_fault_of_the_consumer() {
         site.state = SiteWatermarkStatus::Behind;
         site.blocked_at = Some(blocked_at.to_owned());
 
-        assert_eq!(shown_at_fault(&mesh.survey(false)), expected);
+        assert_eq!(shown_at_fault(&mesh.survey()), expected);
     }
 }
 
@@ -216,7 +208,7 @@ fn a_health_report_cannot_shift_the_blame_and_may_have_unknown_kinds() {
         hub.peer_health = serde_json::from_value(json!([{ "name": "dmz", "problems": [problem] }])).unwrap();
 
         mesh.assert_at_fault(&["node dmz"]);
-        assert_eq!(mesh.survey(false).summary, "5 nodes: 4 responding, 1 heard indirectly");
+        assert_eq!(mesh.survey().summary, "5 nodes: 4 responding, 1 heard indirectly");
     }
 }
 
@@ -229,23 +221,19 @@ fn a_clock_that_both_consumers_notice_is_one_fault_of_its_host() {
     }
     mesh.assert_at_fault(&["node dmz"]);
 
-    let overview = mesh.survey(false);
+    let overview = mesh.survey();
     assert_eq!(overview.problems[0].problem.subject.to_string(), "node dmz");
     assert_eq!(overview.nodes[0].description, "its clock is 10m ahead of this host's (reported by one)");
 }
 
 #[test]
-fn a_problem_without_a_kind_is_shown_as_sent_and_counts_as_a_cause() {
-    let overview = without_carbon().survey(true);
+fn a_node_of_an_unsupported_release_is_at_fault() {
+    let mut mesh = Mesh::healthy();
+    mesh.status("us").name = "us".to_owned();
+    mesh.status("us").version = "0.0.1".to_owned();
 
-    for consumer in ["one", "two"] {
-        let entry = overview
-            .problems
-            .iter()
-            .find(|entry| entry.components.contains(&Component::node(consumer)))
-            .unwrap();
-        assert!(entry.problem.text.starts_with("down"), "{entry:?}");
-    }
+    mesh.assert_at_fault(&["us"]);
+    assert_eq!(mesh.survey().problems[0].problem.kind, ProblemKind::NodeOutdated);
 }
 
 #[test]
@@ -255,7 +243,7 @@ fn a_site_that_reaches_nobody_blames_only_its_own_path() {
     mesh.status("us").forecast.full_seconds = Some(26 * 3600);
     mesh.assert_at_fault(&["path from us to mq"]);
 
-    let overview = mesh.survey(false);
+    let overview = mesh.survey();
     let headline = overview.problems[0].problem.headline.as_deref();
     assert_eq!(headline, Some("us cannot reach mq. Spool full in about 1d 2h"));
     for node in overview.nodes.iter().filter(|node| node.name != "us") {
@@ -268,7 +256,7 @@ fn a_broker_that_rejects_every_login_has_lost_its_users() {
     let mesh = Mesh::healthy().with_outage(&["us", "eu", "one", "two"], "mq", LinkErrorKind::LoginRejected);
     mesh.assert_at_fault(&["broker mq"]);
 
-    let problem = &mesh.survey(false).problems[0].problem;
+    let problem = &mesh.survey().problems[0].problem;
     assert_eq!(problem.headline.as_deref(), Some("broker mq rejects all logins"));
     assert!(problem.remedy.contains("Install its bundle again"), "{problem:?}");
 }
@@ -284,7 +272,7 @@ fn a_site_has_its_own_problems_and_those_of_its_route() {
         (one_consumer, [None, None]),
         (without_carbon(), [Some("database g:2003"); 2]),
     ] {
-        let overview = mesh.survey(false);
+        let overview = mesh.survey();
         let culprits = ["us", "eu"].map(|site| {
             let problems = overview.problems_of_site(site);
             problems.first().map(|problem| problem.component.to_string())

@@ -77,8 +77,7 @@ check_package() {
         echo "package: $new_version"
     fi
 
-    # Releases before 0.6.0 lack this command.
-    if [ "$version" != none ] && "$new_binary" bundle health --help >/dev/null 2>&1; then
+    if [ "$version" != none ]; then
         "$new_binary" bundle health 2>&1 | sed 's/^\(packetboat: \)\{0,1\}/unhealthy: /'
     fi
 }

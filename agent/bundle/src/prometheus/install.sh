@@ -32,12 +32,7 @@ unpack_bundle() {
 # Sets `owns_files`. The TLS files of another deployment are replaced only with --adopt.
 check_files() {
     owns_files=true
-    if $adopt || [ ! -f "$mesh_directory/ca.pem" ]; then
-        return 0
-    elif [ -f "$mesh_directory/deployment" ]; then
-        ! grep -qx "$deployment" "$mesh_directory/deployment" || return 0
-    elif [ ! -f ca.pem ] || cmp -s ca.pem "$mesh_directory/ca.pem"; then
-        # Release 0.4.0 does not record its deployment.
+    if $adopt || [ ! -f "$mesh_directory/ca.pem" ] || grep -qsx "$deployment" "$mesh_directory/deployment"; then
         return 0
     fi
 

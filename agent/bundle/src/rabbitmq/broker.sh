@@ -15,9 +15,6 @@ evaluate() {
 # Prints the broker's state and the bundle's definitions as tab-separated rows, which `make_plan` reads.
 # The list commands show no password hashes, and each call takes a second.
 inspect_broker() {
-    # Release 0.4.0 keeps no record, but leaves a copy of the definitions that it imported last.
-    grep -s '"password_hash"' "$directory/definitions.json" | awk -F '"' '{ print "imported_hash\t" $4 }'
-
     evaluate >encoded <<ERLANG || fail "RabbitMQ cannot be inspected, so nothing was changed. It must be version 3.9 or later; see \`rabbitmqctl status\`"
 Bundle = rabbit_json:decode(base64:decode("$(base64 -w 0 definitions.json)")),
 Digest = fun(Hash) -> erlang:phash2(Hash, 65536) end,

@@ -65,18 +65,6 @@ make_plan() {
     }
     function is_reply_queue(name) { return index(name, "packetboat.acks." ENVIRON["mesh"] ".") == 1 }
 
-    # Recognizes a user that release 0.4.0 created for this mesh.
-    function has_generated_permissions(login,    entry, name, i, found) {
-        if (tags[login] != "" || !has(vhosts_of[login], vhost)) return 0
-        entry = permission[login, vhost]
-        found = (entry in bundle_entries) && resources(entry) != "\t"
-        for (i = items(resources(entry), name); i > 0; i--) {
-            if (is_reply_queue(name[i])) return 1
-            if (name[i] ~ /^packetboat\.acks\./) return 0
-            if (name[i] in bundle_resources && name[i] !~ /^(amq\..*|stomp-subscription-.*)?$/) found = 1
-        }
-        return found
-    }
     function is_protected(login) {
         if (!has(tags[login], "administrator")) return 0
         print "the bundle would replace or delete the administrator `" login "`; choose another `login` in the topology, " \
@@ -90,11 +78,8 @@ make_plan() {
         return 1
     }
     function refuse_if_revoked(login) {
-        if (login in recorded) {
-            if (recorded[login] != bundle_digest[login] || login in hash && digest[login] == recorded[login]) return 0
-        } else if (mark in created_of || login in hash || !has_own_user || !(bundle_hash[login] in imported_hashes)) {
-            return 0
-        }
+        if (!(login in recorded) || recorded[login] != bundle_digest[login]) return 0
+        if (login in hash && digest[login] == recorded[login]) return 0
         refuse("the user `" login "` " (login in hash ? "got another password" : "was deleted") " on this broker, and the bundle " \
             "would restore its passcode; remove it from the topology, or delete its passcode file, and create the bundles again")
         return 1
@@ -217,7 +202,6 @@ make_plan() {
         vhost = ENVIRON["vhost"] ""
         created = ENVIRON["created"] + 0
     }
-    $1 == "imported_hash" { imported_hashes[$2] }
     $1 == "version" { print "major_version=" int($2) >"facts" }
     $1 == "vhost" { vhosts[$2] }
     $1 == "default_queue_type" && $3 ~ /quorum/ { has_quorum_default[$2] }
@@ -233,11 +217,9 @@ make_plan() {
     $1 == "permission" { permission[$2, $3] = fields_from(4); vhosts_of[$2] = vhosts_of[$2] "\t" $3 }
     $1 == "bundle_user" {
         bundle_logins[++bundle_size] = $2; bundle_hash[$2] = $3 ""; bundle_digest[$2] = $4; bundle_tags[$2] = fields_from(5)
-        if ($2 in hash && hash[$2] == $3) has_own_user = 1
-        if ($3 in imported_hashes) has_imported_user = 1
     }
     $1 == "bundle_permission" {
-        bundle_entries[bundle_permission[$2] = fields_from(3)]
+        bundle_permission[$2] = fields_from(3)
         for (n = items(resources(bundle_permission[$2]), resource); n > 0; n--) bundle_resources[resource[n]]
     }
     END {
@@ -251,10 +233,6 @@ make_plan() {
             if (login in bundle_hash) continue
             if (select(tags[login], "own") != "") {
                 if (!is_protected(login)) remove_user(login)
-            } else if (has_generated_permissions(login)) {
-                refuse("the user `" login "` has the permissions of a node of this mesh, but is not in the topology; " \
-                    "--adopt deletes it, unless you give it a tag with `rabbitmqctl set_user_tags`")
-                remove_user(login)
             } else if (login != "guest" && !index(tags[login], "\t" mesh_prefix)) {
                 has_other_users = 1
             }
@@ -262,7 +240,6 @@ make_plan() {
         delete_reply_queues()
         write_import()
 
-        fact("was_installed_before", has_own_user || has_imported_user || bundle_size == 0)
         fact("has_other_users", has_other_users)
         fact("has_guest", "guest" in hash && !("guest" in bundle_hash))
         fact("has_amqp_connections", has_amqp_connections)

@@ -13,7 +13,6 @@ set -eu
 unpack_bundle() {
     extract_archive
     [ -f "$work/definitions.json" ] || fail "$bundle is not a broker's bundle"
-    [ -f "$work/created" ] || fail "$bundle is from an older release; run \`packetboat bundle create\` again"
     case $- in
         *s*) ;; # The shell reads this script from a pipe.
         *) cmp -s "$0" "$work/install" || fail "$0 is from another bundle; run: tar -xf $bundle install" ;;

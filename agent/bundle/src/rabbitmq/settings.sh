@@ -96,11 +96,10 @@ check_files() {
         [ "$owner_mesh" != "$mesh" ] || owner="another deployment of this mesh, created from other secrets"
     elif [ ! -f "$settings" ] && [ ! -f "$directory/cert.pem" ]; then
         return 0
-    elif $was_installed_before && { [ ! -f ca.pem ] || [ ! -f "$directory/ca.pem" ] || cmp -s ca.pem "$directory/ca.pem"; }; then
-        echo "Adopted the settings and TLS files of an earlier bundle of this deployment." >>report
-        return 0
     else
-        owner="a bundle with another CA or other passcodes"
+        # Without a record, the users of retired sites would keep their logins unnoticed.
+        refuse "$directory is from a bundle that recorded no owner; install a bundle of Packetboat 0.6.0 first"
+        return 0
     fi
 
     replaced=

@@ -26,14 +26,12 @@ groups:
       # The node name of each target, and when it was last seen. The sources, in order of precedence:
       #   1. the name that the node reports. Prometheus renames it to `exported_node` if the target has a `node` label
       #   2. the name from `packetboat topology targets`
-      #   3. the address, for versions that do not report their name
-      #   4. the last known name of a node that is down, for as long as it remains a target
+      #   3. the last known name of a node that is down, for as long as it remains a target
       - record: job_instance:packetboat_node:timestamp
         expr: >-
           max by (job, instance, mesh, node, region) (
             label_replace(timestamp(packetboat_node_info), "node", "$1", "exported_node", "(.+)")
             or on (job, instance) label_replace(timestamp(up{packetboat_node!=""}), "node", "$1", "packetboat_node", "(.+)")
-            or on (job, instance) label_replace(timestamp(packetboat_build_info), "node", "$1", "instance", "(.+)")
             or on (job, instance) (
               topk by (job, instance) (1, last_over_time(job_instance:packetboat_node:timestamp[1d]))
               and on (job, instance) last_over_time(up[5m])
@@ -68,11 +66,11 @@ groups:
 
       # The watermark per origin and database: the minimum across all nodes that write there. It is absent until each of
       # these nodes has a watermark, and keeps its last value while one of them is down. If one node is sufficient, as with
-      # competing consumers, the latest watermark applies. Nodes of 0.2.0 do not report how many are needed.
+      # competing consumers, the latest watermark applies.
       - record: mesh_origin_database:packetboat_complete_until:timestamp
         expr: >-
           (max by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
-          and max by (mesh, origin, database) (packetboat_complete_writers_needed or packetboat_complete_writers) == 1
+          and max by (mesh, origin, database) (packetboat_complete_writers_needed) == 1
           or (min by (mesh, origin, database) (packetboat_complete_until_timestamp_seconds) > 0)
           and count by (mesh, origin, database) (packetboat_complete_writers) >= max by (mesh, origin, database) (packetboat_complete_writers)
           or last_over_time(mesh_origin_database:packetboat_complete_until:timestamp[1h])
@@ -125,7 +123,7 @@ groups:
       # The writers of a database that none of them has reached for two minutes. A `for` would restart whenever `at_fault` changes.
       # At fault is, in order of precedence:
       #   1. the next hop at which the writer's link fails, which for a consumer may be its broker
-      #   2. the database, if the writers are too old to report that next hop
+      #   2. the database, if the writers name no next hop, as while they are connecting
       #   3. the writers, if all are down
       - record: job_instance_database:packetboat_database_fault:info
         expr: >-
@@ -149,7 +147,7 @@ groups:
           )
 
       # The sites whose watermark is not current. A node that is down keeps its last state for two minutes, so that a restart
-      # resolves no alert. Nodes of 0.2.0 do not rate their watermarks, so the last part does that.
+      # resolves no alert.
       # A site is left out if it is blocked at a paused link, or at an unknown link of a node with a pause and no failing link.
       # Among competing consumers, one that works overrules the others.
       - record: mesh_origin_database:packetboat_late_site:info
@@ -162,12 +160,6 @@ groups:
               or last_over_time(packetboat_site_state{state=~"stalled|behind|unverified"}[2m]) and on (job, instance) up == 0
                 and topk by (job, instance, origin, database) (1, max_over_time(timestamp(packetboat_site_state)[2m:10s]))
                 unless on (job, instance, database) job_instance_to:packetboat_copy:info
-              or label_replace(label_replace(
-                changes(packetboat_complete_until_timestamp_seconds[3m]) == 0
-                and packetboat_complete_until_timestamp_seconds offset 3m
-                and packetboat_complete_until_timestamp_seconds < time() - 180
-                unless on (job, instance) packetboat_site_state,
-              "state", "stalled", "", ""), "blocked_at", "$1", "origin", "(.+)")
             ),
           "node", "$1", "origin", "(.+)")
           unless on (mesh, origin, database) (
@@ -482,7 +474,7 @@ groups:
             {{ with query "packetboat:grafana:info" }}{{ first . | label "url" }}/d/packetboat-mesh?viewPanel=3{{ end }}
 
       # An agent that Prometheus does not scrape reports its problems to its next hop. As on scraped agents, overdue
-      # acknowledgements raise no alert, and neither does a link that another fault explains. Older versions report no `kind`.
+      # acknowledgements raise no alert, and neither does a link that another fault explains.
       # The alert keeps firing while the site is cut off, because silence is no recovery.
       - alert: PacketboatAgentTellsProblem
         expr: >-
@@ -491,7 +483,7 @@ groups:
             * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
             unless on (job, instance, node, severity, subject, kind) (
               last_over_time(packetboat_node_problem{kind="acks_overdue"}[5m])
-              or last_over_time(packetboat_node_problem{kind=~"link_slow|readers_slow|unknown|", severity="warning", subject=~"link .+"}[5m])
+              or last_over_time(packetboat_node_problem{kind=~"link_slow|readers_slow", severity="warning", subject=~"link .+"}[5m])
                 and on (job, instance) job_instance_database:packetboat_database_fault:info
               or last_over_time(packetboat_node_problem{kind=~"link_.+"}[5m])
                 and on (job, instance) (job_instance:packetboat_node:info and on (mesh) last_over_time(mesh:packetboat_shared_fault:info[3m]))

@@ -605,18 +605,15 @@ tests:
         exp_samples: [{ labels: '{alertname="PacketboatDown", node="ap-south", region="ap"}', value: 1 }]
       - { eval_time: 11m, expr: *firing }
 
-  - name: an older version does not tell its name, and a target has a label `node` of its own
+  - name: a target has a label `node` of its own
     interval: 1m
     input_series:
-      - { series: 'packetboat_build_info{instance="a:9613"}', values: 1x9 }
-      - { series: 'packetboat_link_up{instance="a:9613", to="eu"}', values: 0x9 }
       - { series: 'packetboat_node_info{instance="b:9613", node="worker-7", exported_node="edge"}', values: 1x9 }
       - { series: 'packetboat_link_up{instance="b:9613", node="worker-7", to="eu"}', values: 0x9 }
     promql_expr_test:
       - eval_time: 9m
         expr: *firing
         exp_samples:
-          - { labels: '{alertname="PacketboatLinkDown", node="a:9613"}', value: 1 }
           - { labels: '{alertname="PacketboatLinkDown", node="edge"}', value: 1 }
 
   - name: the only way to one database is down, and another database has a second way
@@ -871,29 +868,6 @@ tests:
         exp_samples:
           - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
 
-  - name: a node of 0.2.0 has one site that stalls, and one that was down from the start and is removed
-    interval: 1m
-    input_series:
-      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", mesh="acme", database="db", origin="us"}
-        values: 0+60x9 540x29 2400+60x29
-      - series: packetboat_complete_until_timestamp_seconds{instance="a:9613", mesh="acme", database="db", origin="sa"}
-        values: 0x19 stale
-    promql_expr_test:
-      - eval_time: 5m
-        expr: *firing
-        exp_samples:
-          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
-      - eval_time: 13m
-        expr: *firing
-        exp_samples:
-          - { labels: '{alertname="PacketboatDataLate", node="sa"}', value: 1 }
-          - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
-      - eval_time: 20m
-        expr: *firing
-        exp_samples:
-          - { labels: '{alertname="PacketboatDataLate", node="us"}', value: 1 }
-      - { eval_time: 40m, expr: *firing }
-
   - name: a site catches up
     interval: 1m
     input_series:
@@ -1104,8 +1078,8 @@ tests:
         values: 1x20
       - series: packetboat_site_state{instance="a:9613", mesh="acme", database="db", origin="us", state="stalled", blocked_at="us"}
         values: _x12 1x8
-      # The outage explains the warning of an older agent about its link, but not a loss.
-      - series: packetboat_node_problem{instance="a:9613", node="old", severity="warning", subject="link eu", kind="unknown"}
+      # The outage explains the warning of an agent about its slow link, but not a loss.
+      - series: packetboat_node_problem{instance="a:9613", node="asia", severity="warning", subject="link eu", kind="link_slow"}
         values: _x12 1x8
       - series: packetboat_node_problem{instance="a:9613", node="dmz", severity="critical", subject="link eu", kind="data_lost"}
         values: _x12 1x8

@@ -145,11 +145,6 @@ fn load_topology(file: &Path) -> Result<Mesh, CliError> {
     Topology::load(file).map_err(|errors| CliError::InvalidTopology(errors.to_string()))
 }
 
-/// Like [`load_topology`], but also fails for the errors that a node tolerates.
-fn load_topology_strictly(file: &Path) -> Result<Mesh, CliError> {
-    Topology::load_strictly(file).map_err(|errors| CliError::InvalidTopology(errors.to_string()))
-}
-
 /// Runs `node` on `runtime` until SIGTERM or SIGINT, then shuts it down gracefully. A second signal aborts the
 /// shutdown.
 fn run_until_stop_signal<T>(

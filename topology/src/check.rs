@@ -18,7 +18,6 @@ use read::section::ConfigSection;
 use read::value::{ConfigCheckResult, ConfigValue};
 use read::{agents, brokers, consumers, queues};
 
-pub(crate) use read::errors::Strictness;
 pub(crate) use read::section::{ConfigKeySpec, ConfigValueType};
 pub(crate) use read::{addresses, prometheus, quantities};
 
@@ -60,19 +59,16 @@ pub(crate) const TOP_LEVEL_KEYS: &[ConfigKeySpec] = &[
 const DEFAULT_QUEUE: &str = "/queue/graphite";
 
 /// Returns the mesh that a file describes, or all errors in the file.
-pub(crate) fn validate_document(
-    document: YamlDocument,
-    strictness: Strictness,
-) -> Result<Mesh, Vec<TopologyDiagnostic>> {
+pub(crate) fn validate_document(document: YamlDocument) -> Result<Mesh, Vec<TopologyDiagnostic>> {
     let YamlDocument { mut root, coercion_errors } = document;
     normalize::normalize_value(&mut root.node, ConfigValueType::Map(TOP_LEVEL_KEYS));
 
-    let collector = ConfigErrorCollector::new(strictness);
+    let collector = ConfigErrorCollector::default();
     let result = build_mesh(&ConfigValue::root(&root, &collector));
 
     // A misspelled key also causes errors about its absence. Omit the errors that correcting it would fix.
     if collector.has_misspelled_key.get() {
-        let after_correction = ConfigErrorCollector::correcting_keys(strictness);
+        let after_correction = ConfigErrorCollector::correcting_keys();
         _ = build_mesh(&ConfigValue::root(&root, &after_correction));
         collector.retain_common_errors(after_correction);
     }
@@ -132,7 +128,6 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
         agents,
         consumers,
         queues: queues?,
-        tolerated_errors: Vec::new(),
     };
 
     // These defaults depend on other nodes, so they need the complete mesh.

@@ -90,7 +90,6 @@ use std::path::Path;
 
 use md5::{Digest as _, Md5};
 
-use check::Strictness;
 pub use diagnostic::{InvalidTopologyError, TopologyDiagnostic};
 pub use model::{Mesh, UnknownNodeError};
 
@@ -105,7 +104,7 @@ const FINGERPRINT_BYTES: usize = 6;
 pub struct Topology;
 
 impl Topology {
-    /// Reads and checks the file at `path`, like [`Topology::parse_tolerantly`].
+    /// Reads and checks the file at `path`.
     ///
     /// # Errors
     ///
@@ -122,17 +121,8 @@ impl Topology {
     /// The same as for [`Topology::load`].
     pub fn load_with_fingerprint(path: &Path) -> Result<(Mesh, String), InvalidTopologyError> {
         let text = Topology::read_text(path)?;
-        let mesh = Topology::parse_tolerantly(&text).map_err(|errors| errors.with_file(path))?;
+        let mesh = Topology::parse(&text).map_err(|errors| errors.with_file(path))?;
         Ok((mesh, fingerprint(&text)))
-    }
-
-    /// Like [`Topology::load`], but tolerates no error.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`Topology::load`].
-    pub fn load_strictly(path: &Path) -> Result<Mesh, InvalidTopologyError> {
-        Topology::parse(&Topology::read_text(path)?).map_err(|errors| errors.with_file(path))
     }
 
     /// Reads the file at `path` without validating its content.
@@ -150,40 +140,21 @@ impl Topology {
     ///
     /// The same as for [`Topology::load`].
     pub fn parse(text: &str) -> Result<Mesh, InvalidTopologyError> {
-        parse_text(text, Strictness::AllChecks)
-    }
+        if text.len() as u64 > MAX_FILE_SIZE_BYTES {
+            return Err(file_too_large_error().into());
+        }
 
-    /// Like [`Topology::parse`], but accepts what a release has run, with [`Mesh::tolerated_errors`].
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors that are not tolerated.
-    pub fn parse_tolerantly(text: &str) -> Result<Mesh, InvalidTopologyError> {
-        Topology::parse(text).or_else(|errors| {
-            let mesh = parse_text(text, Strictness::ReleasedChecks)?;
-            Ok(Mesh { tolerated_errors: errors.errors().to_vec(), ..mesh })
+        let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
+        parse_and_validate(text).map_err(|errors| {
+            let find_errors = |text: &str| parse_and_validate(text).err().unwrap_or_default();
+            invisible::diagnose_invisible_chars(text, errors, find_errors).into()
         })
     }
 }
 
-fn parse_text(text: &str, strictness: Strictness) -> Result<Mesh, InvalidTopologyError> {
-    if text.len() as u64 > MAX_FILE_SIZE_BYTES {
-        return Err(file_too_large_error().into());
-    }
-
-    let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
-    match parse_and_validate(text, strictness) {
-        Ok(mesh) => Ok(mesh),
-        Err(errors) => {
-            let find_errors = |text: &str| parse_and_validate(text, strictness).err().unwrap_or_default();
-            Err(invisible::diagnose_invisible_chars(text, errors, find_errors).into())
-        }
-    }
-}
-
-fn parse_and_validate(text: &str, strictness: Strictness) -> Result<Mesh, Vec<TopologyDiagnostic>> {
+fn parse_and_validate(text: &str) -> Result<Mesh, Vec<TopologyDiagnostic>> {
     let document = yaml::parse_document(text).map_err(|error| vec![error])?;
-    check::validate_document(document, strictness)
+    check::validate_document(document)
 }
 
 /// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.

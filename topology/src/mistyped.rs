@@ -215,7 +215,6 @@ mod tests {
         ] {
             let text = format!("mesh: m\nagents: {{ a: {{ {setting} }} }}");
             assert!(Topology::parse(&text).is_err(), "{setting}");
-            assert!(Topology::parse_tolerantly(&text).is_ok(), "{setting}");
         }
     }
 

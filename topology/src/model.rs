@@ -101,8 +101,6 @@ pub struct Mesh {
     pub agents: Vec<Agent>,
     /// In file order.
     pub consumers: Vec<Consumer>,
-    /// The mistakes that `topology check` rejects, but that a node runs because a release did.
-    pub tolerated_errors: Vec<crate::TopologyDiagnostic>,
 }
 
 /// A queue of the mesh.

@@ -1,7 +1,6 @@
 //! Whole-file tests, with inputs ranging from garbage to nearly valid topologies.
 
 mod examples;
-mod tolerated;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -408,4 +407,14 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn a_queue_that_is_spelled_in_two_ways_closes_a_loop() {
+    let text = "mesh: m
+brokers: { mq: { urls: [stomp://mq] } }
+agents: { hub: { collect: mq, forward: { name: back, to: mq, queue: /amq/queue/graphite } } }";
+
+    let errors = Topology::parse(text).unwrap_err().to_string();
+    assert!(errors.contains("creates a routing loop: hub -> mq -> hub"), "{errors}");
 }

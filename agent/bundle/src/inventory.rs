@@ -39,7 +39,7 @@ impl Inventory {
 
             let text = String::from_utf8_lossy(bundle.get(TOPOLOGY_FILE).unwrap_or_default());
             if seen_topologies.insert(topology::fingerprint(&text))
-                && let Ok(old_mesh) = Topology::parse_tolerantly(&text)
+                && let Ok(old_mesh) = Topology::parse(&text)
                 && let Ok(old_needs) = Needs::of(&old_mesh, &mut Report::default())
             {
                 previous_files.extend(files_of_mesh(&old_mesh, &old_needs, dir));

@@ -22,7 +22,7 @@ use forwarder::humanize::format_count;
 use crate::cli::local_node::find_only_node;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::wrap;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, load_topology_strictly};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 
 /// The file that `topology init --site` writes and `bundle create` reads.
 const WORKSTATION_FILE: &str = "./topology.yaml";
@@ -133,7 +133,7 @@ fn check_topology(
     TopologyCheckArguments { topology, node }: &TopologyCheckArguments,
 ) -> Result<(), CliError> {
     let file = topology.path();
-    let mesh = load_topology_strictly(file)?;
+    let mesh = load_topology(file)?;
     let local_node = match node {
         Some(Some(name)) => {
             topology.require_node(&mesh, name)?;

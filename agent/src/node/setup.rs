@@ -57,7 +57,6 @@ impl NodeSetup {
     /// The setup of the agent `name`.
     pub(crate) fn for_agent(mesh: &Mesh, name: &str) -> Result<Self, UnknownNodeError> {
         let agent = mesh.agent(name)?;
-        let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
         let catch_up = CatchUpPlan::for_node(mesh, name);
         let mesh = mesh.context_for_node(name);
         let backlogs = AgentBacklogs::from_topology(&mesh, agent);
@@ -72,7 +71,6 @@ impl NodeSetup {
                 name: name.to_owned(),
                 kind: NodeKind::Agent,
                 systemd_unit: agent.systemd_unit(),
-                topology_errors,
             },
             listen: agent.listen.clone(),
             tls: agent.tls.clone(),
@@ -104,7 +102,6 @@ impl NodeSetup {
     /// The setup of the consumer `name`, which keeps its dead letters in `dir`.
     pub(crate) fn for_consumer(mesh: &Mesh, name: &str, dir: PathBuf) -> Result<Self, UnknownNodeError> {
         let mut consumer = mesh.consumer(name)?.clone();
-        let topology_errors = mesh.tolerated_errors.iter().map(ToString::to_string).collect();
         let catch_up = CatchUpPlan::for_node(mesh, name);
         let mesh = mesh.context_for_node(name);
         let unit = format!("packetboat-consumer@{name}");
@@ -119,7 +116,6 @@ impl NodeSetup {
                 name: name.to_owned(),
                 kind: NodeKind::Consumer,
                 systemd_unit: unit,
-                topology_errors,
             },
             listen: std::mem::take(&mut consumer.listen),
             tls: consumer.tls.take(),

@@ -80,9 +80,6 @@ pub struct NodeStatus {
     /// The systemd unit, for remedies.
     #[serde(skip)]
     pub systemd_unit: String,
-    /// The errors that the node tolerates in its topology.
-    #[serde(skip)]
-    pub topology_errors: Vec<String>,
     /// The brokers whose senders the node expects to be verified.
     #[serde(skip)]
     pub verifying_brokers: Vec<String>,

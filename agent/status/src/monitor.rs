@@ -131,9 +131,7 @@ pub struct NodeIdentity {
     /// Its systemd unit.
     #[serde(skip)]
     pub systemd_unit: String,
-    /// The errors that it tolerates in its topology.
     #[serde(skip)]
-    pub topology_errors: Vec<String>,
 }
 
 /// An error while generating a response.

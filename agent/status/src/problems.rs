@@ -161,7 +161,6 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
             .filter_map(|peer| diagnose_release(&peer.name, &peer.version)),
     );
     problems.extend(topologies::diagnose_topology_drift(status));
-    problems.extend(topologies::diagnose_tolerated_errors(status));
     problems.extend(node::diagnose_clock_skew(status));
     problems.extend(clients::diagnose_unusable_passcode_files(status));
     problems.extend(admin::diagnose_drain_and_pauses(status));

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tests::clients::load::send_lines;
 use tests::clients::stomp::StompConnection;
 use tests::deployment::{Deployment, graphite_output};
 use tests::mocks::graphite::MockGraphite;
@@ -113,38 +114,33 @@ fn dropped_by_rules(node: &PacketboatProcess) -> f64 {
         .sum()
 }
 
-/// Release 0.3.0 ran both rules, and `topology check` rejects them.
+/// `keep: app.` matches no metric, so the agent would acknowledge all of them and deliver none.
 #[test]
-fn an_agent_runs_the_rules_that_a_release_ran_and_warns() {
-    let deployment = Deployment::new("tolerated", &["edge"]);
+fn a_topology_that_the_check_rejects_neither_starts_nor_is_reloaded() {
+    let deployment = Deployment::new("rejected", &["edge"]);
     let sink = MockGraphite::standalone();
-    let groups: String = (1..=70).rev().map(|number| format!("${{{number}}}")).collect();
-    let rules = format!(
-        "rules: [{{ rename: 'regex ^{}$', to: '{groups}' }}, {{ tag: '**', with: {{ host: '${{HOSTNAME}}' }} }}]",
-        "(.)".repeat(70)
-    );
     let forward = format!("forward: {{ name: g, to: 'graphite://{}' }}", sink.address());
-    let topology = deployment.topology().agent("edge", &[&rules, &forward]).write();
-    let file = topology.display().to_string();
+    let write_topology = |pattern: &str| {
+        let rules = format!("rules: [{{ keep: '{pattern}' }}, {{ drop: '**' }}]");
+        deployment.topology().agent("edge", &[&rules, &forward]).write()
+    };
+    let mut agent = deployment.start_agent("edge", &write_topology("app.**"));
+    let file = write_topology("app.").display().to_string();
 
-    assert_eq!(run_packetboat(&["topology", "check", &file]).status.code(), Some(78));
-    assert_eq!(
-        run_packetboat(&["agent", "edge", "-t", &file, "--check"])
-            .status
-            .code(),
-        Some(0)
-    );
-    assert_eq!(
-        run_packetboat(&["agent", "other", "-t", &file, "--check"])
-            .status
-            .code(),
-        Some(78)
-    );
-    let route = run_packetboat(&["topology", "route", "-t", &file, &format!("{}b", "a".repeat(69))]);
-    let new_name = format!("b{};host=${{HOSTNAME}}", "a".repeat(69));
-    assert!(lossy_text(&route.stdout).contains(&new_name), "{route:?}");
+    for command in ["topology check", "agent edge --check -t", "agent edge -t"] {
+        let arguments: Vec<&str> = command.split(' ').chain([file.as_str()]).collect();
+        let output = run_packetboat(&arguments);
+        assert_eq!(output.status.code(), Some(78), "{command}");
+        assert!(lossy_text(&output.stderr).contains("app.**"), "{output:?}");
+    }
 
-    let problem = deployment.start_agent("edge", &topology).status()["problems"][0].clone();
-    assert_eq!(problem["kind"], "topology_invalid");
-    assert_eq!(problem["severity"], "warning");
+    agent.signal(rustix::process::Signal::HUP);
+    poll_until(TEST_TIMEOUT, "the rejected reload", || {
+        let problem = agent.status()["problems"][0].clone();
+        ok_if(problem["kind"] == "topology_not_applied", problem)
+    });
+    send_lines(deployment.node("edge").graphite_address(), "app.load 1 1700000000\n");
+    poll_until(TEST_TIMEOUT, "the metric", || {
+        ok_if(sink.ledger().arrival_count("app.load", 1_700_000_000) == 1, "missing")
+    });
 }

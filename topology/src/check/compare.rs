@@ -14,7 +14,7 @@ pub(super) fn check_cross_node_constraints(top: &ConfigSection<'_>, drafts: &Mes
     ports::check_listener_conflicts(drafts);
     spool_dirs::check_spool_dir_conflicts(&drafts.agents.valid_nodes);
     spool_dirs::check_consumer_spool_dirs(drafts);
-    cycles::check_routing_loops(drafts, top.value.is_strict());
+    cycles::check_routing_loops(drafts);
 
     for agent in &drafts.agents.valid_nodes {
         queues::check_route_coverage(agent, drafts);

@@ -41,14 +41,11 @@ impl TagEdits {
     }
 
     /// Removes the labels with these `names`, and the labels that the OTLP input translates them to.
-    pub(crate) fn from_removed_names(mut names: Vec<String>, is_translated: impl Fn(&str) -> bool) -> Self {
+    pub(crate) fn from_removed_names(mut names: Vec<String>) -> Self {
         names.sort_unstable();
         names.dedup();
 
-        let translations = names
-            .iter()
-            .filter(|name| is_translated(name))
-            .map(|name| prometheus_label_name(name));
+        let translations = names.iter().map(|name| prometheus_label_name(name));
         let spellings = names.iter().cloned().chain(translations);
         let edits = Self::new(spellings.map(|name| (name, String::new())));
         Self { removed_names: names.into(), ..edits }

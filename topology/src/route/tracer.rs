@@ -1,7 +1,4 @@
 //! Traces a metric through the mesh, hop by hop, to its final destinations.
-//!
-//! A node tolerates a routing loop that an earlier release did not detect, so a route ends where it repeats itself, or
-//! where renaming has made the name too long.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;

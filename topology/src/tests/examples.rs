@@ -252,7 +252,6 @@ fn the_smallest_example_uses_the_defaults() {
     };
 
     let expected = Mesh {
-        tolerated_errors: Vec::new(),
         name: "acme".to_owned(),
         queue: "/queue/graphite".to_owned(),
         self_metrics: true,

@@ -13,7 +13,7 @@ use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
 use crate::cli::wrap;
-use crate::cli::{CliError, load_topology_strictly};
+use crate::cli::{CliError, load_topology};
 
 const SECRETS_HELP: &str = "\
 Later runs reuse the credentials in DIR/secrets. To bring your own, put them there:
@@ -39,7 +39,7 @@ pub(in crate::cli) struct CreateArguments {
 pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
     let text = Topology::read_text(&arguments.topology)
         .map_err(|error| CliError::InvalidTopology(error.to_string()))?;
-    let mesh = load_topology_strictly(&arguments.topology)?;
+    let mesh = load_topology(&arguments.topology)?;
     let request = CreateRequest {
         mesh: &mesh,
         topology_text: &text,

@@ -126,8 +126,8 @@ pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
     let old_contents = old_contents.filter(|contents| contents != text.as_bytes());
     save_with_backup(&output, &text, old_contents.as_deref())?;
 
-    let old_mesh = old_contents
-        .and_then(|contents| Topology::parse_tolerantly(&String::from_utf8_lossy(&contents)).ok());
+    let old_mesh =
+        old_contents.and_then(|contents| Topology::parse(&String::from_utf8_lossy(&contents)).ok());
     if let Some(old_mesh) = &old_mesh {
         for change in plan_changes(old_mesh, &mesh) {
             if change.effect == TopologyChangeEffect::Orphan && old_mesh.agent(&change.node).is_ok() {

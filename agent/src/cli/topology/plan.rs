@@ -14,7 +14,7 @@ use forwarder::Clock;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::wrap;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology_strictly};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct TopologyPlanArguments {
@@ -29,7 +29,7 @@ pub(super) fn run(arguments: &TopologyPlanArguments) -> Result<(), CliError> {
         Some(_) => &arguments.old,
         None => Path::new(DEFAULT_TOPOLOGY_FILE),
     };
-    let new_mesh = load_topology_strictly(arguments.new.as_ref().unwrap_or(&arguments.old))?;
+    let new_mesh = load_topology(arguments.new.as_ref().unwrap_or(&arguments.old))?;
 
     let old_mesh = Topology::load(old_file);
     let changes = match &old_mesh {

@@ -128,7 +128,6 @@ impl NodeMonitor {
             name: node.name,
             kind: node.kind,
             systemd_unit: node.systemd_unit,
-            topology_errors: node.topology_errors,
             verifying_brokers: self.0.peers.verifying_brokers(),
             login_owners,
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -1,6 +1,6 @@
-//! The running topology has errors, or differs from the file on disk, or from the peers' topologies.
+//! The running topology differs from the file on disk, or from the peers' topologies.
 
-use forwarder::humanize::{ShellWord, format_count};
+use forwarder::humanize::ShellWord;
 
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_name_list, replace_backticks};
 use crate::NodeStatus;
@@ -12,27 +12,6 @@ pub(super) fn diagnose_topology_drift(status: &NodeStatus) -> Option<StatusProbl
     diagnose_incomplete_reload(status)
         .or_else(|| diagnose_overdue_reload(status))
         .or_else(|| diagnose_peer_topologies(status))
-}
-
-/// The node runs a topology with mistakes that an earlier release did not detect.
-pub(super) fn diagnose_tolerated_errors(status: &NodeStatus) -> Option<StatusProblem> {
-    let first_error = status.topology_errors.first()?;
-    let file = ShellWord::from_path(&status.topology.as_ref()?.file);
-
-    let errors = format_count(status.topology_errors.len() as u64, "error", "errors");
-    let text = format!("has {errors} that earlier releases did not detect; the node runs it as they did");
-    let remedy = format!(
-        "{}. Fix the file until `packetboat topology check {file}` passes, then run `systemctl reload {}`",
-        replace_backticks(first_error),
-        status.systemd_unit
-    );
-    Some(StatusProblem::new(
-        ProblemKind::TopologyInvalid,
-        Severity::Warning,
-        ProblemSubject::Topology,
-        text,
-        remedy,
-    ))
 }
 
 /// A topology file that the last reload did not fully apply.

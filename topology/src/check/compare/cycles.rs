@@ -26,6 +26,10 @@ struct RoutingVertex<'d> {
 }
 
 impl<'d> RoutingVertex<'d> {
+    fn for_broker(name: &'d str, queue: &'d str) -> Self {
+        Self { node: name, queue: Some(canonical_queue_name(queue)) }
+    }
+
     fn for_agent(name: &'d str) -> Self {
         Self { node: name, queue: None }
     }
@@ -63,8 +67,8 @@ struct LoopSearchFrame<'e, 'd> {
 
 /// Reports each cycle once. The depth-first search is iterative, so that a long chain of agents cannot overflow the
 /// stack.
-pub(super) fn check_routing_loops(drafts: &MeshDraft<'_>, is_strict: bool) {
-    let edges = outgoing_edges(drafts, is_strict);
+pub(super) fn check_routing_loops(drafts: &MeshDraft<'_>) {
+    let edges = outgoing_edges(drafts);
     let new_frame = |vertex| {
         let remaining_edges = edges.get(&vertex).map(Vec::as_slice).unwrap_or_default();
         LoopSearchFrame { vertex, remaining_edges }
@@ -103,14 +107,11 @@ pub(super) fn check_routing_loops(drafts: &MeshDraft<'_>, is_strict: bool) {
 }
 
 /// The edges that leave each vertex, in file order. Keeps only the first edge from one vertex to another.
-fn outgoing_edges<'d>(
-    drafts: &'d MeshDraft<'d>,
-    is_strict: bool,
-) -> HashMap<RoutingVertex<'d>, Vec<RoutingEdge<'d>>> {
+fn outgoing_edges<'d>(drafts: &'d MeshDraft<'d>) -> HashMap<RoutingVertex<'d>, Vec<RoutingEdge<'d>>> {
     let mut edges: HashMap<_, Vec<_>> = HashMap::new();
     let mut connected_pairs = HashSet::new();
 
-    for edge in RoutingGraphBuilder::build_edges(drafts, is_strict) {
+    for edge in RoutingGraphBuilder::build_edges(drafts) {
         // An agent that refers to itself by name is reported separately.
         if edge.from == edge.to && !matches!(edge.kind, RoutingEdgeKind::Listener(_)) {
             continue;
@@ -128,7 +129,6 @@ fn outgoing_edges<'d>(
 /// Finds the edges of a mesh.
 struct RoutingGraphBuilder<'d> {
     drafts: &'d MeshDraft<'d>,
-    is_strict: bool,
     /// The listeners of all agents.
     listeners: ListenerIndex<'d, &'d ListenerDraft<'d>>,
     /// For each broker, the queues whose metrics continue to an agent. Other queues cannot be part of a cycle, and a
@@ -137,7 +137,7 @@ struct RoutingGraphBuilder<'d> {
 }
 
 impl<'d> RoutingGraphBuilder<'d> {
-    fn new(drafts: &'d MeshDraft<'d>, is_strict: bool) -> Self {
+    fn new(drafts: &'d MeshDraft<'d>) -> Self {
         let mut all_listeners = Vec::new();
         for agent in &drafts.agents.valid_nodes {
             let Ok(listeners) = &agent.node.listeners else { continue };
@@ -149,16 +149,15 @@ impl<'d> RoutingGraphBuilder<'d> {
 
         Self {
             drafts,
-            is_strict,
             listeners: ListenerIndex::new(all_listeners),
             onward_queues: HashMap::new(),
         }
     }
 
     /// All edges that could be part of a cycle, in file order.
-    fn build_edges(drafts: &'d MeshDraft<'d>, is_strict: bool) -> Vec<RoutingEdge<'d>> {
+    fn build_edges(drafts: &'d MeshDraft<'d>) -> Vec<RoutingEdge<'d>> {
         let agents = &drafts.agents.valid_nodes;
-        let mut builder = Self::new(drafts, is_strict);
+        let mut builder = Self::new(drafts);
 
         // Find the readers first, because they decide which broker queues need edges from links.
         let mut consumer_edges = Vec::new();
@@ -202,7 +201,7 @@ impl<'d> RoutingGraphBuilder<'d> {
                     edges.push(RoutingEdge { from, to, value, kind: RoutingEdgeKind::Link });
                 }
             } else if let Some(onward_queues) = self.onward_queues.get(next_hop.name) {
-                for to in queues.map(|queue| self.broker_vertex(next_hop.name, queue)) {
+                for to in queues.map(|queue| RoutingVertex::for_broker(next_hop.name, queue)) {
                     if to.queue.is_some_and(|queue| onward_queues.contains(queue)) {
                         edges.push(RoutingEdge { from, to, value, kind: RoutingEdgeKind::Link });
                     }
@@ -272,19 +271,9 @@ impl<'d> RoutingGraphBuilder<'d> {
     fn find_vertex(&self, name: &'d str, queue: &'d str) -> Option<RoutingVertex<'d>> {
         match self.drafts.agents.get(name) {
             Some(Ok(_)) => Some(RoutingVertex::for_agent(name)),
-            None if self.drafts.brokers.get(name).is_some() => Some(self.broker_vertex(name, queue)),
+            None if self.drafts.brokers.get(name).is_some() => Some(RoutingVertex::for_broker(name, queue)),
             Some(Err(_)) | None => None,
         }
-    }
-
-    /// Releases before 0.6.0 ran a loop in which the name of a queue was spelled in two ways.
-    fn broker_vertex(&self, broker: &'d str, queue: &'d str) -> RoutingVertex<'d> {
-        let queue = if self.is_strict {
-            canonical_queue_name(queue)
-        } else {
-            queue
-        };
-        RoutingVertex { node: broker, queue: Some(queue) }
     }
 
     /// The edges to the listeners for `protocol` that `node` reaches at one of `endpoints`.

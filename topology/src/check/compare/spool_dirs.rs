@@ -49,9 +49,7 @@ pub(super) fn check_consumer_spool_dirs(drafts: &MeshDraft<'_>) {
         };
         let Some((_, spool)) = &consumer.ring else { continue };
 
-        if let Some(owner) = owners.insert((machine.clone(), &spool.settings.dir), spool)
-            && spool.dir_value.is_strict()
-        {
+        if let Some(owner) = owners.insert((machine.clone(), &spool.settings.dir), spool) {
             report_spool_dir_conflict(spool, owner, &machine);
         }
     }

@@ -6,15 +6,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use crate::diagnostic::TopologyDiagnostic;
 use crate::yaml::SourcePosition;
 
-/// Whether validation includes the checks that were added after a release had run the same topology.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Strictness {
-    #[default]
-    AllChecks,
-    /// An upgrade must not stop a working node.
-    ReleasedChecks,
-}
-
 /// The errors found so far.
 #[derive(Default)]
 pub(crate) struct ConfigErrorCollector {
@@ -23,7 +14,6 @@ pub(crate) struct ConfigErrorCollector {
     pub(crate) has_misspelled_key: Cell<bool>,
     /// Whether this pass reads a misspelled key as the key that it resembles.
     pub(super) corrects_keys: bool,
-    pub(super) strictness: Strictness,
 }
 
 /// An error and the text that caused it.
@@ -43,13 +33,9 @@ pub(super) struct RecordedConfigError {
 pub(crate) struct ReportedConfigError(());
 
 impl ConfigErrorCollector {
-    pub(crate) fn new(strictness: Strictness) -> Self {
-        Self { strictness, ..Self::default() }
-    }
-
     /// Creates the collector for a pass that reads misspelled keys as intended. That pass still reports them.
-    pub(crate) fn correcting_keys(strictness: Strictness) -> Self {
-        Self { corrects_keys: true, ..Self::new(strictness) }
+    pub(crate) fn correcting_keys() -> Self {
+        Self { corrects_keys: true, ..Self::default() }
     }
 
     pub(super) fn record(&self, error: RecordedConfigError) -> ReportedConfigError {

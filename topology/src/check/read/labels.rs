@@ -11,7 +11,7 @@ const SYNTAX_CHARS: [char; 11] = ['*', ',', ';', '=', '|', '?', '^', '\\', '{', 
 /// Reads the name of a tag, label or attribute that senders set.
 pub(super) fn read_label_name(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
     let name = value.parse(|text| Ok(text.to_owned()))?;
-    value.report_if_strict(check_label_name(&name))?;
+    value.report_if_error(check_label_name(&name))?;
     Ok(name)
 }
 

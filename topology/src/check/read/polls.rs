@@ -181,7 +181,7 @@ fn read_exporter_targets<'c>(
     let name = section.read("name", |value| value.parse(name_templates::parse_exporter_template))?;
     let job = section.read("job", |value| {
         let job = value.read_string()?;
-        value.report_if_strict(labels::check_label_value(&job))?;
+        value.report_if_error(labels::check_label_value(&job))?;
         Ok(job)
     })?;
     if let Some(value) = section.get("job")

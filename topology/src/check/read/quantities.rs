@@ -140,7 +140,7 @@ pub(crate) fn parse_max_rate(text: &str) -> ConfigParseResult<Option<u32>> {
 /// Reads how long a link keeps metrics: its `max_age`, or the `for` of its `hold`. Only these can be months.
 pub(crate) fn read_retention_time(value: &ConfigValue<'_>) -> ConfigCheckResult<Duration> {
     let time = value.parse(|text| parse_duration_in_range(text, AGE_RANGE, "use 1m to 3650d", "7d"))?;
-    value.report_mistake_if_strict(value.read_str()?, check_duration_unit)?;
+    value.report_mistake(value.read_str()?, check_duration_unit)?;
     Ok(time)
 }
 

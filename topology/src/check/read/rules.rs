@@ -256,8 +256,8 @@ fn read_rename_options(
         }
 
         let template = value.parse(|text| parse_rename_template(text, pattern, times))?;
-        value.report_if_strict(check_group_count(&template))?;
-        value.report_mistake_if_strict(value.read_str()?, check_new_name)?;
+        value.report_if_error(check_group_count(&template))?;
+        value.report_mistake(value.read_str()?, check_new_name)?;
         Ok(template)
     })
 }
@@ -302,7 +302,7 @@ fn read_tag(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(String, S
     }
 
     let tag_value = value.parse(parse_tag_value)?;
-    value.report_if_strict(check_label_value(&tag_value))?;
+    value.report_if_error(check_label_value(&tag_value))?;
     Ok((name.to_owned(), tag_value))
 }
 
@@ -318,18 +318,7 @@ fn parse_tag_value(text: &str) -> ConfigParseResult<String> {
 }
 
 fn read_tags_to_remove(value: &ConfigValue<'_>) -> ConfigCheckResult<TagEdits> {
-    let names = value.read_each(NAMES_FIX, |item| {
-        let name = read_label_name(item)?;
-        // No release has run these.
-        if name == "__name__" || name.contains(['*', ',']) {
-            item.report_if_error(check_label_name(&name))?;
-        }
-        Ok(name)
-    })?;
-
-    // A tolerated name such as `a|b` must not start to remove the label `a_b`.
-    let has_other_spelling = |name: &str| check_label_name(name).is_ok();
-    Ok(TagEdits::from_removed_names(names, has_other_spelling))
+    Ok(TagEdits::from_removed_names(value.read_each(NAMES_FIX, read_label_name)?))
 }
 
 fn parse_allowed_characters(text: &str) -> ConfigParseResult<String> {
@@ -358,7 +347,7 @@ fn read_pattern(value: &ConfigValue<'_>) -> ConfigCheckResult<NamePattern> {
         NamePattern::parse(text).or_else(|error| invalid_text_error(text, error.reason, error.fix))
     })?;
     if !pattern.is_regex() {
-        value.report_mistake_if_strict(pattern.as_str(), check_glob)?;
+        value.report_mistake(pattern.as_str(), check_glob)?;
     }
     Ok(pattern)
 }

@@ -228,7 +228,7 @@ pub(super) fn read_metric_prefixes(value: &ConfigValue<'_>) -> ConfigCheckResult
 
 fn read_metric_prefix(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
     if let YamlNode::Text(text) = value.node() {
-        value.report_mistake_if_strict(text, check_prefix)?;
+        value.report_mistake(text, check_prefix)?;
     }
 
     let text = value.read_string()?;

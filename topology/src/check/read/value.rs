@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::path::{Component, Path, PathBuf};
 
 pub(crate) use super::errors::ReportedConfigError;
-use super::errors::{ConfigErrorCollector, RecordedConfigError, Strictness};
+use super::errors::{ConfigErrorCollector, RecordedConfigError};
 use crate::diagnostic::TopologyDiagnostic;
 use crate::groups::find_duplicates;
 use crate::mistyped::{TypingMistake, check_pasted_text};
@@ -103,27 +103,13 @@ impl<'c> ConfigValue<'c> {
         format!("{}{}", self.path, self.line_number_suffix())
     }
 
-    /// Whether to run the checks that reject what a release has run. Every new check of an existing key must ask this.
-    pub(crate) fn is_strict(&self) -> bool {
-        self.collector.strictness == Strictness::AllChecks
-    }
-
-    /// Reports the `result` of such a check. Without strict validation, the value is used as it is.
-    pub(crate) fn report_if_strict(&self, result: ConfigParseResult<()>) -> ConfigCheckResult<()> {
-        if self.is_strict() {
-            self.report_if_error(result)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Like [`Self::report_if_strict`], for a check of the value's `text`.
-    pub(crate) fn report_mistake_if_strict(
+    /// Reports the mistake that `check` finds in the value's `text`.
+    pub(crate) fn report_mistake(
         &self,
         text: &str,
         check: impl FnOnce(&str) -> Result<(), TypingMistake>,
     ) -> ConfigCheckResult<()> {
-        self.report_if_strict(
+        self.report_if_error(
             check(text).or_else(|mistake| invalid_text_error(text, mistake.problem, mistake.fix)),
         )
     }
@@ -260,7 +246,7 @@ impl<'c> ConfigValue<'c> {
                 // The error does not quote the text, which may be a secret.
                 let result =
                     check_pasted_text(text).or_else(|mistake| parse_error(mistake.problem, mistake.fix));
-                self.report_if_strict(result)?;
+                self.report_if_error(result)?;
                 Ok(text)
             }
             YamlNode::Bool(_) => Err(self.report_wrong_type("a string", UNEXPECTED_BOOLEAN_FIX)),

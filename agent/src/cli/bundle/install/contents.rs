@@ -55,7 +55,7 @@ impl BundleContents {
                 anyhow!("{path}: {TOPOLOGY_FILE} is missing or not UTF-8; create the bundle again").into()
             );
         };
-        let mesh = Topology::parse_tolerantly(topology).map_err(|errors| {
+        let mesh = Topology::parse(topology).map_err(|errors| {
             CliError::InvalidTopology(format!(
                 "{path}: {TOPOLOGY_FILE} is invalid in this release:\n{errors}"
             ))

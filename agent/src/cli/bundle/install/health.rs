@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ::topology::{Mesh, Topology};
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use forwarder::LinkState;
 use status::NodeStatus;
 use tokio::time::{Instant, sleep};
@@ -34,12 +34,9 @@ pub(in crate::cli) struct HealthArguments {
 
 impl HealthArguments {
     pub(in crate::cli) fn run(&self) -> Result<()> {
-        let mesh = match Topology::load(Path::new(DEFAULT_TOPOLOGY_FILE)) {
-            Ok(mesh) => mesh,
-            Err(_) => {
-                bail!("this release cannot load {DEFAULT_TOPOLOGY_FILE}; run `packetboat topology check`")
-            }
-        };
+        let mesh = Topology::load(Path::new(DEFAULT_TOPOLOGY_FILE)).map_err(|errors| {
+            anyhow!("this release rejects the installed topology, so its nodes would not start:\n{errors}")
+        })?;
         if is_packaged_example(&mesh) {
             return Ok(());
         }

@@ -131,7 +131,7 @@ impl Topology {
     ///
     /// Returns a single error if the file is unreadable, too large or not UTF-8.
     pub fn read_text(path: &Path) -> Result<String, InvalidTopologyError> {
-        read_utf8_file(path).map_err(|error| InvalidTopologyError::from(error).with_file(path))
+        read_text_file(path).map_err(|error| InvalidTopologyError::from(error).with_file(path))
     }
 
     /// Checks a topology that is already in memory.
@@ -144,7 +144,6 @@ impl Topology {
             return Err(file_too_large_error().into());
         }
 
-        let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
         parse_and_validate(text).map_err(|errors| {
             let find_errors = |text: &str| parse_and_validate(text).err().unwrap_or_default();
             invisible::diagnose_invisible_chars(text, errors, find_errors).into()
@@ -159,8 +158,6 @@ fn parse_and_validate(text: &str) -> Result<Mesh, Vec<TopologyDiagnostic>> {
 
 /// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.
 pub fn fingerprint(text: &str) -> String {
-    let text = text.strip_prefix(text::BYTE_ORDER_MARK).unwrap_or(text);
-
     let mut hasher = Md5::new();
     for line in text.lines().map(str::trim_end) {
         if line.is_empty() || line.trim_start().starts_with('#') {
@@ -178,7 +175,7 @@ pub fn fingerprint(text: &str) -> String {
         .collect()
 }
 
-fn read_utf8_file(path: &Path) -> Result<String, TopologyDiagnostic> {
+fn read_text_file(path: &Path) -> Result<String, TopologyDiagnostic> {
     let bytes = read_file_with_limit(path).map_err(|cause| {
         TopologyDiagnostic::for_file(
             format!("cannot be read: {cause}"),
@@ -189,18 +186,12 @@ fn read_utf8_file(path: &Path) -> Result<String, TopologyDiagnostic> {
     if bytes.len() as u64 > MAX_FILE_SIZE_BYTES {
         return Err(file_too_large_error());
     }
-    if text::is_utf16(&bytes) {
-        return Err(TopologyDiagnostic::for_file("is UTF-16", text::SAVE_AS_UTF8));
-    }
 
-    String::from_utf8(bytes).map_err(|cause| {
-        let valid_prefix = &cause.as_bytes()[..cause.utf8_error().valid_up_to()];
-        let line = 1 + valid_prefix.iter().filter(|&&byte| byte == b'\n').count();
-        TopologyDiagnostic {
-            line: Some(line),
-            ..TopologyDiagnostic::for_file("is not valid UTF-8", "save the file as UTF-8")
-        }
-    })
+    let text = text::decode(&bytes).map_err(|error| TopologyDiagnostic {
+        line: Some(error.line),
+        ..TopologyDiagnostic::for_file("is not valid UTF-8", "save the file as UTF-8")
+    })?;
+    Ok(text.into_owned())
 }
 
 /// Reads at most one byte beyond the limit, so that an endless file cannot exhaust memory.

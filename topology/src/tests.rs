@@ -238,7 +238,8 @@ fn deep_nesting_is_an_error() {
 
 #[test]
 fn a_byte_order_mark_and_crlf_are_accepted() {
-    let mesh = Topology::parse("\u{feff}mesh: m\r\nagents:\r\n  a: {}\r\n").unwrap();
+    let text = text::decode("\u{feff}mesh: m\r\nagents:\r\n  a: {}\r\n".as_bytes()).unwrap();
+    let mesh = Topology::parse(&text).unwrap();
     assert_eq!(mesh.agents[0].name, "a");
 }
 

@@ -1,34 +1,44 @@
-//! Handles byte-order marks, UTF-16 and invisible characters in user-supplied text, and formats words for messages.
+//! Decodes files, finds invisible characters in user-supplied text, and formats text for messages.
 
+use std::borrow::Cow;
 use std::fmt::{self, Display, Write};
 
+use encoding_rs::UTF_8;
+
 /// Notepad, PowerShell and spreadsheets put this at the start of a file. `cat` moves it to the start of any line.
-pub const BYTE_ORDER_MARK: &str = "\u{feff}";
+const BYTE_ORDER_MARK: &str = "\u{feff}";
 
-/// The remedy for UTF-16 input.
-pub const SAVE_AS_UTF8: &str = "save it as UTF-8, in PowerShell with -Encoding utf8";
+/// A file is neither UTF-8, nor UTF-16 with a byte-order mark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InvalidTextError {
+    /// The number of the first line that cannot be decoded.
+    pub line: usize,
+}
 
-/// Removes the byte-order marks at the start.
+/// Decodes a whole file.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, InvalidTextError> {
+    let (text, _, has_errors) = UTF_8.decode(bytes);
+    if has_errors {
+        let valid_lines = text
+            .lines()
+            .take_while(|line| !line.contains(char::REPLACEMENT_CHARACTER));
+        return Err(InvalidTextError { line: valid_lines.count() + 1 });
+    }
+    Ok(text)
+}
+
+/// Decodes a whole file that may have comments in another encoding, or be a concatenation of several files.
+pub fn decode_lossy(bytes: &[u8]) -> String {
+    let (text, ..) = UTF_8.decode(bytes);
+    text.replace(BYTE_ORDER_MARK, "")
+}
+
+/// Removes the byte-order marks at the start of a line from the network.
 pub fn strip_byte_order_marks(mut text: &[u8]) -> &[u8] {
     while let Some(rest) = text.strip_prefix(BYTE_ORDER_MARK.as_bytes()) {
         text = rest;
     }
     text
-}
-
-/// Whether `text` looks like UTF-16, or like a line of it. In Latin text, every second byte is NUL.
-pub fn is_utf16(text: &[u8]) -> bool {
-    const MIN_SAMPLE_UNITS: usize = 2;
-    const MAX_SAMPLE_UNITS: usize = 8;
-
-    let has_byte_order_mark = matches!(text, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    if has_byte_order_mark {
-        return true;
-    }
-
-    let is_latin = |unit: &[u8]| unit.iter().filter(|byte| **byte == 0).count() == 1;
-    let mut code_units = text.chunks_exact(2).take(MAX_SAMPLE_UNITS);
-    code_units.len() >= MIN_SAMPLE_UNITS && code_units.all(is_latin)
 }
 
 /// Whether `char` is invisible or could be mistaken for a space: Unicode control characters, whitespace other than
@@ -165,13 +175,15 @@ mod tests {
     }
 
     #[test]
-    fn utf16_is_recognized_with_and_without_a_byte_order_mark() {
-        for text in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0 \x001\0", b"\0a\0 \x001\0\r\0"] {
-            assert!(is_utf16(text), "{text:?}");
+    fn files_are_decoded_as_editors_save_them() {
+        let text = "\u{feff}größe\r\n";
+        let little_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big_endian: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for file in ["größe\r\n".as_bytes(), text.as_bytes(), &little_endian, &big_endian] {
+            assert_eq!(decode(file).unwrap(), "größe\r\n");
+            assert_eq!(decode_lossy(&file.repeat(2)), "größe\r\ngröße\r\n");
         }
 
-        for text in [&b""[..], b"a\0", b"a 1\0", b"caf\xe9", b"\0\0\0\0"] {
-            assert!(!is_utf16(text), "{text:?}");
-        }
+        assert_eq!(decode(b"a\n\ncaf\xe9\n"), Err(InvalidTextError { line: 3 }));
     }
 }

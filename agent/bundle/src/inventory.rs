@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
+use topology::text::decode_lossy;
 use topology::{Mesh, Topology};
 
 use super::archive::{Bundle, TOPOLOGY_FILE};
@@ -37,7 +38,7 @@ impl Inventory {
             };
             check_same_deployment(&bundle, &archive, mesh, dir)?;
 
-            let text = String::from_utf8_lossy(bundle.get(TOPOLOGY_FILE).unwrap_or_default());
+            let text = decode_lossy(bundle.get(TOPOLOGY_FILE).unwrap_or_default());
             if seen_topologies.insert(topology::fingerprint(&text))
                 && let Ok(old_mesh) = Topology::parse(&text)
                 && let Ok(old_needs) = Needs::of(&old_mesh, &mut Report::default())

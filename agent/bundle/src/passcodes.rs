@@ -175,7 +175,7 @@ fn read_first_line(file: &str, dir: &OutputDir) -> Result<Option<String>> {
         return Ok(None);
     };
 
-    let text = str::from_utf8(&content).unwrap_or_default();
+    let text = topology::text::decode(&content).unwrap_or_default();
     let line = trim_invisible(text.lines().next().unwrap_or_default());
     ensure!(
         !line.is_empty() && line.len() <= MAX_PASSCODE_BYTES && !line.contains(char::is_control),

@@ -18,7 +18,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, RootCertStore};
-use topology::text::strip_byte_order_marks;
+use topology::text::decode_lossy;
 use x509_parser::der_parser::asn1_rs::Tag;
 use x509_parser::extensions::ParsedExtension;
 
@@ -40,8 +40,8 @@ pub(super) struct Chain {
 
 impl Chain {
     pub(super) fn parse(pem: &[u8]) -> Option<Self> {
-        let pem = without_byte_order_marks(pem);
-        let mut certificates = CertificateDer::pem_slice_iter(&pem);
+        let pem = decode_lossy(pem);
+        let mut certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
         let first = certificates.next()?.ok()?;
         let rest = certificates.collect::<Result<_, _>>().ok()?;
         Some(Self { info: CertificateInfo::parse(&first)?, first, rest })
@@ -188,7 +188,7 @@ impl Key {
 
 /// Returns the first private key of a PEM file, without the rest of the file.
 pub(super) fn extract_key(pem: &[u8]) -> Option<String> {
-    let key = PrivateKeyDer::from_pem_slice(&without_byte_order_marks(pem)).ok()?;
+    let key = PrivateKeyDer::from_pem_slice(decode_lossy(pem).as_bytes()).ok()?;
     let label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -292,13 +292,6 @@ fn issuer_params(der: &[u8]) -> Option<CertificateParams> {
 
 fn since_epoch(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
-}
-
-fn without_byte_order_marks(pem: &[u8]) -> Vec<u8> {
-    pem.split_inclusive(|&byte| byte == b'\n')
-        .flat_map(strip_byte_order_marks)
-        .copied()
-        .collect()
 }
 
 fn encode_pem(label: &str, der: &[u8]) -> String {

@@ -1,7 +1,5 @@
 //! Suggests the likely cause of a rejected line when the reason and the line itself do not make it obvious.
 
-use topology::text::is_utf16;
-
 use super::malformed::{BOM_AS_LATIN1, has_stray_invisible_utf8};
 use super::secrets::REDACTION_MARKER;
 use super::{
@@ -58,13 +56,11 @@ fn encoding_hint(line: &[u8]) -> Option<&'static str> {
         // The line may end in the middle of a character.
         Err(error) => error.error_len().is_none(),
     };
-    // A lone NUL is the remainder of the previous UTF-16 line ending.
-    let is_blank_utf16 = line == [0] || line == [0, b'\r', 0];
 
-    if is_utf16(line) || is_blank_utf16 {
-        Some("the text is UTF-16; save it as UTF-8, in PowerShell with -Encoding utf8")
-    } else if line.starts_with(GZIP_MAGIC) || line.starts_with(ZSTD_MAGIC) {
+    if line.starts_with(GZIP_MAGIC) || line.starts_with(ZSTD_MAGIC) {
         Some("the text is compressed; POST it with Content-Encoding")
+    } else if line.contains(&0) {
+        Some("the text is binary or UTF-16; save it as UTF-8, in PowerShell with -Encoding utf8")
     } else if !is_utf8 {
         Some("the text is not UTF-8; save it as UTF-8")
     } else if line.contains(&b'\r') {

@@ -2,7 +2,6 @@
 //! dead letters, which the node's web page shows.
 
 use memchr::{memmem, memrchr};
-use topology::text::is_utf16;
 
 use super::{TIMESTAMP_DIGITS, count_leading_digits, split_fields};
 
@@ -45,8 +44,9 @@ pub fn truncate_at_secret(line: &mut Vec<u8>) {
         return;
     };
 
-    // Keep the prefix, which still reveals the encoding.
-    let prefix_len = if is_utf16(line) { 2 * secret_start } else { secret_start };
+    // Keep the prefix with its NULs, which reveal the encoding.
+    let mut text_offsets = (0..line.len()).filter(|&offset| line[offset] != 0);
+    let prefix_len = text_offsets.nth(secret_start).unwrap_or(line.len());
     line.truncate(prefix_len);
     line.extend_from_slice(REDACTION_MARKER);
 }

@@ -17,11 +17,12 @@ use line::{RejectionReason, ValidatedLines};
 use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
-use topology::text::BYTE_ORDER_MARK;
+use topology::text::is_invisible;
 
 use crate::cli::emit::producer::EmitStompSession;
 use crate::cli::emit::stream::stream_lines;
 use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::decode_stream;
 use crate::cli::query::block_on;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{EXIT_FAILURE, EXIT_USAGE, print_error};
@@ -93,7 +94,7 @@ pub(super) fn run(args: &EmitArguments) -> ExitCode {
 
     let is_file = fstat(io::stdin()).is_ok_and(|status| FileType::from_raw_mode(status.st_mode).is_file());
     // In a regular file, EOF terminates the last line. In a pipe it does not: the writer may have died mid-line.
-    let input = io::stdin().chain(if is_file { &b"\n"[..] } else { b"" });
+    let input = decode_stream(io::stdin()).chain(if is_file { &b"\n"[..] } else { b"" });
 
     let result = match block_on(emit(args, &host, &Clock::system(), input)) {
         Ok(result) => result,
@@ -137,8 +138,10 @@ async fn emit(
         (_, None) => Err(EmitError::Usage("a value is missing; see `packetboat emit --help`")),
         ("", _) => Err(EmitError::InvalidName(String::new())),
         (name, Some(value)) => {
-            let full_name = args.prefixed_metric_name(strip_bom_and_cr(name), host);
-            let line = build_metric_line(&full_name, strip_bom_and_cr(value), clock.now_seconds())?;
+            // `$(cat FILE)` keeps the byte-order mark and the CR of a file that was saved on Windows.
+            let [name, value] = [name, value].map(|argument| argument.trim_matches(is_invisible));
+            let full_name = args.prefixed_metric_name(name, host);
+            let line = build_metric_line(&full_name, value, clock.now_seconds())?;
 
             timeout(args.timeout, send_single_metric(args, &line))
                 .await
@@ -152,11 +155,6 @@ async fn emit(
             Ok(None)
         }
     }
-}
-
-/// Removes the byte-order mark and CR that `$(cat FILE)` preserves from a file saved on Windows.
-fn strip_bom_and_cr(argument: &str) -> &str {
-    argument.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\r')
 }
 
 async fn send_single_metric(args: &EmitArguments, line: &[u8]) -> Result<()> {

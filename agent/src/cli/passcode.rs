@@ -1,12 +1,12 @@
 //! `packetboat passcode`: hashes a passcode for a user's `passcode_hash` in the topology.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
 
 use access::users::hash_passcode;
 use forwarder::connect::passcode::trim_invisible;
-use topology::text::{SAVE_AS_UTF8, is_utf16};
 
 use crate::cli::CliError;
+use crate::cli::pipe::decode_stream;
 
 /// Minimum passcode length. A shorter passcode is easy to brute-force from its hash.
 const MIN_PASSCODE_CHARACTERS: usize = 8;
@@ -28,8 +28,6 @@ enum PasscodeError {
     ControlCharacter,
     #[error("the passcode is not UTF-8, which STOMP headers require")]
     NotUtf8,
-    #[error("the passcode is UTF-16: {SAVE_AS_UTF8}")]
-    Utf16,
     #[error("the passcodes do not match: try again")]
     Mismatch,
     #[error("cannot read the passcode: {0}")]
@@ -45,7 +43,7 @@ pub(super) fn run() -> Result<(), CliError> {
     };
 
     if trim_invisible(&passcode) != passcode {
-        let note = "ignoring whitespace or a byte-order mark around the passcode";
+        let note = "ignoring whitespace around the passcode";
         writeln!(io::stderr(), "packetboat: {note}")?;
     }
 
@@ -63,15 +61,12 @@ fn prompt_for_passcode(mut prompt: impl FnMut(&str) -> io::Result<String>) -> Re
 }
 
 /// Reads the passcode from the first line.
-fn read_passcode(input: impl BufRead) -> Result<String, PasscodeError> {
+fn read_passcode(input: impl Read) -> Result<String, PasscodeError> {
     let mut line = Vec::new();
     // Allow for CRLF, plus one byte to detect a passcode that is too long.
-    input
+    BufReader::new(decode_stream(input))
         .take(MAX_PASSCODE_BYTES as u64 + 3)
         .read_until(b'\n', &mut line)?;
-    if is_utf16(&line) {
-        return Err(PasscodeError::Utf16);
-    }
 
     let line = line.strip_suffix(b"\n").unwrap_or(&line);
     let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -110,7 +105,7 @@ mod tests {
         check(b"correct horse", "correct horse");
         check(b" correct:horse\\ \r\nmore\n", "correct:horse\\");
         check(b"\xef\xbb\xbfcorrect horse\r\r\n", "correct horse");
-        check(b"\xff\xfec\0o\0", "is UTF-16");
+        check(b"\xff\xfes\0e\0a\0-\0m\0a\0i\0l\0\r\0\n\0", "sea-mail");
         check("pa\u{df}w\u{f6}rter".as_bytes(), "pa\u{df}w\u{f6}rter");
         check(b"", "is empty");
         check(b"\ncorrect horse\n", "is empty");

@@ -2,6 +2,8 @@
 
 use std::io::{self, Write};
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
+
 use crate::cli::CliError;
 
 /// Treats a closed pipe as success. A reader such as `head` closes the pipe once it has read enough.
@@ -37,4 +39,12 @@ impl<W: Write> Write for PipeTolerantWriter<W> {
             result => result,
         }
     }
+}
+
+/// Decodes `input` like [`topology::text::decode`], but as it arrives. Invalid UTF-8 is passed on unchanged.
+pub(super) fn decode_stream(input: impl io::Read) -> impl io::Read {
+    DecodeReaderBytesBuilder::new()
+        .utf8_passthru(true)
+        .strip_bom(true)
+        .build(input)
 }

@@ -82,8 +82,8 @@ pub(super) async fn watch_topology_fingerprint(monitor: NodeMonitor, stop: Cance
             } else {
                 None
             };
-            topology_fingerprint =
-                contents.map(|bytes| topology::fingerprint(&String::from_utf8_lossy(&bytes)));
+            topology_fingerprint = contents
+                .map(|bytes| topology::fingerprint(&topology::text::decode(&bytes).unwrap_or_default()));
         }
 
         monitor.on_topology_file_checked(topology_fingerprint.as_deref());

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
-use topology::text::{is_invisible, is_utf16};
+use topology::text::{decode, is_invisible};
 
 /// A larger file cannot be a passcode file.
 const MAX_PASSCODE_FILE_BYTES: usize = 4096;
@@ -33,7 +33,7 @@ impl Passcode {
     }
 }
 
-/// Strips leading and trailing characters that are invisible in an editor, such as whitespace and a byte order mark.
+/// Strips leading and trailing characters that are invisible in an editor, such as whitespace.
 pub fn trim_invisible(passcode: &str) -> &str {
     passcode.trim_matches(|char| char == ' ' || is_invisible(char))
 }
@@ -99,10 +99,7 @@ fn parse_passcode(content: &[u8]) -> Result<Passcode, &'static str> {
     if content.len() > MAX_PASSCODE_FILE_BYTES {
         return Err("is larger than 4096 bytes");
     }
-    if is_utf16(content) {
-        return Err("is UTF-16, not UTF-8");
-    }
-    let Ok(text) = str::from_utf8(content) else {
+    let Ok(text) = decode(content) else {
         return Err("is not UTF-8");
     };
 
@@ -149,6 +146,7 @@ mod tests {
     async fn the_first_line_is_the_passcode() {
         assert_eq!(read_passcode_from_content(b"se:cret\\1").await, Ok("se:cret\\1".to_owned()));
         assert_eq!(read_passcode_from_content(b"\xef\xbb\xbfse cret \t\n").await, Ok("se cret".to_owned()));
+        assert_eq!(read_passcode_from_content(b"\xff\xfea\0b\0\r\0\n\0").await, Ok("ab".to_owned()));
         assert_eq!(read_passcode_from_content(b"secret\r\n# a note\n").await, Ok("secret".to_owned()));
     }
 
@@ -158,7 +156,6 @@ mod tests {
         for (content, reason) in [
             (&b""[..], "has an empty first line"),
             (b"\nsecret\n", "has an empty first line"),
-            (b"\xff\xfea\0", "is UTF-16, not UTF-8"),
             (b"\xff\n", "is not UTF-8"),
             (b"a\0b\n", "contains control characters"),
             (&[b'a'; 5000], "is larger than 4096 bytes"),

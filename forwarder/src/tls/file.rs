@@ -6,7 +6,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
-use topology::text::{SAVE_AS_UTF8, is_utf16, strip_byte_order_marks};
+use topology::text::decode_lossy;
 
 /// The maximum PEM file size. A bundle of all public CAs is a quarter of this size.
 const MAX_PEM_FILE_BYTES: usize = 1024 * 1024;
@@ -47,7 +47,7 @@ impl<'a> PemFile<'a> {
     /// Reads all certificates in the file. Fails if there is none.
     pub(super) async fn read_certificates(self) -> Result<Vec<CertificateDer<'static>>, PemFileError> {
         let content = self.read_content().await?;
-        let certificates: Vec<_> = CertificateDer::pem_slice_iter(&content)
+        let certificates: Vec<_> = CertificateDer::pem_slice_iter(content.as_bytes())
             .collect::<Result<_, _>>()
             .map_err(|error| self.syntax_error(&error))?;
 
@@ -63,13 +63,13 @@ impl<'a> PemFile<'a> {
     /// Reads the private key in the file.
     pub(super) async fn read_private_key(self) -> Result<PrivateKeyDer<'static>, PemFileError> {
         let content = self.read_content().await?;
-        if memchr::memmem::find(&content, b"ENCRYPTED").is_some() {
+        if content.contains("ENCRYPTED") {
             return Err(self.error(
                 "is encrypted, which is not supported: remove the passphrase with openssl pkey -in FILE -out NEW",
             ));
         }
 
-        match PrivateKeyDer::from_pem_slice(&content) {
+        match PrivateKeyDer::from_pem_slice(content.as_bytes()) {
             Ok(key) => Ok(key),
             Err(pem::Error::NoItemsFound) => {
                 Err(self.error("contains no PEM private key: expected the line -----BEGIN PRIVATE KEY-----"))
@@ -78,7 +78,7 @@ impl<'a> PemFile<'a> {
         }
     }
 
-    async fn read_content(self) -> Result<Vec<u8>, PemFileError> {
+    async fn read_content(self) -> Result<String, PemFileError> {
         let mut content = Vec::new();
         // The extra byte shows that the file is too large.
         let read_limit = MAX_PEM_FILE_BYTES as u64 + 1;
@@ -93,13 +93,7 @@ impl<'a> PemFile<'a> {
         if content.len() > MAX_PEM_FILE_BYTES {
             return Err(self.error("is larger than 1 MiB: it should contain only PEM certificates or keys"));
         }
-        if is_utf16(&content) {
-            return Err(self.error(format!("is UTF-16: {SAVE_AS_UTF8}")));
-        }
-
-        // A byte order mark would hide the following -----BEGIN, even in the middle of a bundle.
-        let lines = content.split_inclusive(|byte| *byte == b'\n');
-        Ok(lines.flat_map(strip_byte_order_marks).copied().collect())
+        Ok(decode_lossy(&content))
     }
 
     /// Describes a PEM error. The parser's own message is not used, because it could quote a private key.

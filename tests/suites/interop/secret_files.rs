@@ -12,10 +12,7 @@ fn whitespace_or_a_bom_around_a_passcode_does_no_harm() {
     let scratch = ScratchDir::new("passcode");
     let notepad_text = "\u{feff}correct horse \r\n";
     let hash_output = run_with_stdin(&["passcode"], notepad_text.as_bytes());
-    assert!(
-        lossy_text(&hash_output.stderr).contains("ignoring whitespace or a byte-order mark"),
-        "{hash_output:?}"
-    );
+    assert!(lossy_text(&hash_output.stderr).contains("ignoring whitespace"), "{hash_output:?}");
 
     let hash = scratch.write("hash", &format!("\u{feff}{}", lossy_text(&hash_output.stdout)));
     let users =

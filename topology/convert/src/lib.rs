@@ -29,7 +29,7 @@ use std::{fmt, io};
 
 use topology::Topology;
 use topology::model::Agent;
-use topology::text::{BYTE_ORDER_MARK, is_invisible};
+use topology::text::is_invisible;
 
 use relay::ParsedRelayConfig;
 use target::RelayTarget;
@@ -144,10 +144,9 @@ pub fn convert_relay_config(
     let text = host
         .read_file(file)
         .map_err(|cause| format!("cannot read {}: {cause}", file.display()))?;
-    let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
 
     let mut draft = RelayConversionDraft::default();
-    let (relay_name, relays) = detect_and_parse_relays(&mut draft, file, text, host)?;
+    let (relay_name, relays) = detect_and_parse_relays(&mut draft, file, &text, host)?;
     let agents = agents::split_relays_into_agents(&mut draft, relays, options.agent);
     if agents.is_empty() && draft.notes.iter().all(|note| !note.is_untranslated) {
         draft.note_for_review(

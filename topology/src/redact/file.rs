@@ -6,7 +6,6 @@
 use super::{HIDDEN, address, contains_word};
 use crate::Topology;
 use crate::check::{ConfigKeySpec, ConfigValueType, TOP_LEVEL_KEYS};
-use crate::text::BYTE_ORDER_MARK;
 use crate::yaml::{self, YamlNode};
 
 /// The keys whose strings are shown. Booleans, counts and keywords are shown because of their type.
@@ -78,7 +77,7 @@ pub(super) fn collect_secrets(text: &str) -> Vec<String> {
 }
 
 fn parse_and_redact_yaml(text: &str, has_errors: bool) -> Option<RedactingYamlWriter> {
-    let document = yaml::parse_document(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)).ok()?;
+    let document = yaml::parse_document(text).ok()?;
     let YamlNode::Map(mut entries) = document.root.node else {
         return None;
     };

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
-use topology::text::{SAVE_AS_UTF8, is_utf16};
+use topology::text::decode_lossy;
 
 use crate::fingerprint::FileFingerprint;
 use crate::users::stored_hash::{ParsePasscodeHashError, StoredPasscodeHash};
@@ -60,8 +60,6 @@ enum PasscodeHashFileError {
     NotRegularFile,
     #[error("is larger than {MAX_HASH_FILE_BYTES} bytes: put the hash, and nothing else, on its first line")]
     TooLarge,
-    #[error("is UTF-16: {SAVE_AS_UTF8}")]
-    Utf16,
     #[error("has a first line that {0}")]
     InvalidHash(#[from] ParsePasscodeHashError),
 }
@@ -153,11 +151,8 @@ impl PasscodeHashFile {
         if content.len() as u64 > MAX_HASH_FILE_BYTES {
             return Err(PasscodeHashFileError::TooLarge);
         }
-        if is_utf16(&content) {
-            return Err(PasscodeHashFileError::Utf16);
-        }
 
-        let text = String::from_utf8(content).map_err(|_| ParsePasscodeHashError::Malformed)?;
+        let text = decode_lossy(&content);
         let first_line = text.lines().next().unwrap_or_default();
         let hash = StoredPasscodeHash::parse(trim_invisible(first_line))?;
         Ok((fingerprint, hash))

@@ -7,6 +7,7 @@ use std::path::{self, Path, PathBuf};
 
 use ::convert::{RelayConversion, RelayConversionOptions, RelayHostEnvironment, convert_relay_config};
 use ::topology::starter::parse_name;
+use ::topology::text::decode_lossy;
 use ::topology::{MAX_FILE_SIZE_BYTES, Mesh, Topology};
 use anyhow::{Context, Error, Result, ensure};
 use clap::Args;
@@ -99,7 +100,7 @@ fn verify_routing(conversion: &RelayConversion, mesh: &Mesh, names_file: &Path) 
     result.with_context(|| format!("cannot read {}", names_file.display()))?;
 
     let report = conversion
-        .compare_with_mesh(mesh, &String::from_utf8_lossy(&bytes))
+        .compare_with_mesh(mesh, &decode_lossy(&bytes))
         .map_err(Error::msg)?;
     for line in report.differences.iter().chain(&report.summary) {
         writeln!(PipeTolerantWriter(io::stdout()), "{line}")?;
@@ -126,7 +127,7 @@ impl RelayHostEnvironment for LocalRelayEnvironment {
         if bytes.len() as u64 > MAX_FILE_SIZE_BYTES {
             return Err(io::Error::other(format!("it is larger than {} MiB", MAX_FILE_SIZE_BYTES >> 20)));
         }
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(decode_lossy(&bytes))
     }
 
     fn list_directory(&self, folder: &Path) -> Vec<String> {

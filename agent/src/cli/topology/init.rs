@@ -127,7 +127,7 @@ pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
     save_with_backup(&output, &text, old_contents.as_deref())?;
 
     let old_mesh =
-        old_contents.and_then(|contents| Topology::parse(&String::from_utf8_lossy(&contents)).ok());
+        old_contents.and_then(|contents| Topology::parse(&topology::text::decode_lossy(&contents)).ok());
     if let Some(old_mesh) = &old_mesh {
         for change in plan_changes(old_mesh, &mesh) {
             if change.effect == TopologyChangeEffect::Orphan && old_mesh.agent(&change.node).is_ok() {

@@ -8,7 +8,6 @@ use ::topology::model::Mesh;
 use ::topology::route::{
     HopKind, MetricRoute, MetricRouteWaypoint, NodeRuleEffect, RouteHop, RouteOutcome, RouteTracer,
 };
-use ::topology::text::strip_byte_order_marks;
 use anyhow::{Context, anyhow};
 use clap::Args;
 use forwarder::Clock;
@@ -16,6 +15,7 @@ use line::ValidatedLines;
 
 use self::aggregates::{TracedResult, outcome_with_results, trace_results, write_aggregation};
 use crate::cli::escape::EscapedLine;
+use crate::cli::pipe::decode_stream;
 use crate::cli::topology::TopologyFileArguments;
 use crate::cli::{CliError, load_topology, wrap};
 
@@ -61,9 +61,9 @@ pub(super) fn run(arguments: &RouteTraceArguments) -> Result<(), CliError> {
 
     if arguments.name == "-" {
         let mut out = io::stdout().lock();
-        for line in io::stdin().lock().split(b'\n') {
+        for line in io::BufReader::new(decode_stream(io::stdin())).split(b'\n') {
             let line = line.context("cannot read standard input")?;
-            let line = strip_byte_order_marks(&line).trim_ascii();
+            let line = line.trim_ascii();
             match parse_metric_name(line) {
                 Some(name) => {
                     let route = trace(&name);

@@ -53,7 +53,14 @@ const FILE_FORMATS: [FileFormatCase; 13] = [
 
 /// Sends each format to one input. `send` returns the response that the sender sees, if any.
 fn check_all_file_formats(send: impl Fn(&AllInputsAgent, &[u8]) -> Option<String>) {
-    for (format_name, save, cause) in FILE_FORMATS {
+    check_file_formats(FILE_FORMATS, send);
+}
+
+fn check_file_formats(
+    formats: [FileFormatCase; 13],
+    send: impl Fn(&AllInputsAgent, &[u8]) -> Option<String>,
+) {
+    for (format_name, save, cause) in formats {
         let agent = AllInputsAgent::start(ScratchDir::new("saved"), &[]);
         let file: String = (0..20)
             .map(|number| format!("größe.m{number} {number}.5 1700000000\n"))
@@ -131,7 +138,10 @@ fn by_post() {
 
 #[test]
 fn by_emit_from_a_pipe() {
-    check_all_file_formats(|agent, file| {
+    // Unlike a network input, `emit` decodes UTF-16.
+    let formats =
+        FILE_FORMATS.map(|(name, save, cause)| (name, save, cause.filter(|cause| *cause != "UTF-16")));
+    check_file_formats(formats, |agent, file| {
         Some(lossy_text(
             &run_with_stdin(&["emit", "--to", &agent.ports().stomp_address().to_string(), "-"], file).stderr,
         ))

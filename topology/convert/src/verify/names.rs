@@ -4,7 +4,6 @@
 use std::collections::HashSet;
 
 use topology::names::escape_for_message;
-use topology::text::BYTE_ORDER_MARK;
 
 const SUPPORTED_FORMATS_HINT: &str =
     "provide one name, metric line or .wsp path per line, or a JSON array of names";
@@ -12,8 +11,6 @@ const WHISPER_EXTENSIONS: [&str; 2] = [".wsp", ".wsp.gz"];
 
 /// Returns the names in `text`, in order. The result is never empty.
 pub(super) fn parse_name_list(text: &str) -> Result<Vec<String>, String> {
-    // Concatenated files have a byte-order mark each.
-    let text = text.replace(BYTE_ORDER_MARK, "");
     if text.contains(|char: char| char.is_control() && !char.is_whitespace()) {
         return Err(
             "the list of names is not plain text; decompress it, remove colour codes, or save it as UTF-8"
@@ -23,9 +20,9 @@ pub(super) fn parse_name_list(text: &str) -> Result<Vec<String>, String> {
 
     let is_json = text.trim_start().starts_with(['[', '{']);
     let entries = if is_json {
-        parse_json_entries(&text)?
+        parse_json_entries(text)?
     } else {
-        parse_line_entries(&text)?
+        parse_line_entries(text)?
     };
     let files: Vec<_> = entries
         .iter()
@@ -63,8 +60,7 @@ pub(super) fn parse_name_list(text: &str) -> Result<Vec<String>, String> {
 
 /// Returns the names in `text` that are followed by a value.
 pub(super) fn names_in_metric_lines(text: &str) -> HashSet<String> {
-    text.replace(BYTE_ORDER_MARK, "")
-        .split(['\n', '\r'])
+    text.split(['\n', '\r'])
         .map(str::trim)
         .filter(|line| line.contains(char::is_whitespace))
         .filter_map(extract_name_from_line)
@@ -208,7 +204,7 @@ mod tests {
     #[test]
     fn every_format_gives_the_same_names() {
         for text in [
-            "\u{feff}# names\r\nweb.a\r\n\r\n db.b;dc=e.u",
+            "# names\r\nweb.a\r\n\r\n db.b;dc=e.u",
             "web.a 1 1789012345\rdb.b;dc=e.u\t-1e3\r",
             r#"["web.a", "_tagged.1a2.b3c.db_DOT_b;dc=e_DOT_u"]"#,
             "[\n  \"web.a\"\n]\n[\"db.b;dc\\u003de.u\"]",

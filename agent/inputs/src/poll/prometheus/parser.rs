@@ -12,7 +12,7 @@ use line::truncate_at_secret;
 use topology::exporter_label::sample::write_value_and_timestamp;
 use topology::model::ExporterScrapeSettings;
 use topology::redact::QuotedUntrustedText;
-use topology::text::{EscapedBytes, SAVE_AS_UTF8, is_utf16, strip_byte_order_marks};
+use topology::text::{EscapedBytes, strip_byte_order_marks};
 
 use super::names;
 use super::text::{self, ScrapedSample};
@@ -80,8 +80,6 @@ impl ScrapedSeriesNames {
 #[derive(Debug, Clone, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ScrapeParseError {
-    #[error("the response is UTF-16; {SAVE_AS_UTF8}")]
-    Utf16,
     #[error("line {0} of the response is not a metric: {text}", text = QuotedUntrustedText(.1))]
     InvalidSample(usize, String),
     #[error("line {0} of the response is not UTF-8: {text}", text = QuotedUntrustedText(.1))]
@@ -138,7 +136,7 @@ impl<'a> ScrapeParser<'a> {
         self.line_number += 1;
 
         if let Err(error) = self.parse_line(&line) {
-            if matches!(error, ScrapeParseError::InvalidSample(..) | ScrapeParseError::Utf16) {
+            if matches!(error, ScrapeParseError::InvalidSample(..)) {
                 self.unparsable_lines += 1;
             }
             self.skipped_lines += 1;
@@ -206,7 +204,6 @@ impl<'a> ScrapeParser<'a> {
         let ScrapedSample { name, labels, value, timestamp_ms } = match text::parse_sample(&text) {
             Ok(None) => return Ok(()),
             Ok(Some(sample)) if line.len() <= MAX_LINE_BYTES && !self.has_duplicate_label(&sample) => sample,
-            _ if is_utf16(line) => return Err(ScrapeParseError::Utf16),
             _ => return Err(ScrapeParseError::InvalidSample(line_number, redacted_line_excerpt(content))),
         };
 
@@ -351,7 +348,6 @@ pub(super) mod tests {
             "",
             r#"line 1 of the response is not a metric: "{"token":"(hidden)""#,
         );
-        assert_parses_to(b"\xff\xfea\0 \x001\0\n\0", "", &ScrapeParseError::Utf16.to_string());
     }
 
     #[test]

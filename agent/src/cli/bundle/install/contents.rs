@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use ::topology::text::decode;
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, ensure};
 use bundle::archive::{Bundle, MANIFEST_FILE, TOPOLOGY_FILE};
@@ -50,20 +51,20 @@ impl BundleContents {
 
     fn from_topology(bundle: &Bundle, path: &Path) -> Result<Self, CliError> {
         let path = path.display();
-        let Some(Ok(topology)) = bundle.get(TOPOLOGY_FILE).map(str::from_utf8) else {
+        let Some(Ok(topology)) = bundle.get(TOPOLOGY_FILE).map(decode) else {
             return Err(
                 anyhow!("{path}: {TOPOLOGY_FILE} is missing or not UTF-8; create the bundle again").into()
             );
         };
-        let mesh = Topology::parse(topology).map_err(|errors| {
+        let mesh = Topology::parse(&topology).map_err(|errors| {
             CliError::InvalidTopology(format!(
                 "{path}: {TOPOLOGY_FILE} is invalid in this release:\n{errors}"
             ))
         })?;
 
         Ok(Self {
-            topology: topology.to_owned(),
-            fingerprint: ::topology::fingerprint(topology),
+            fingerprint: ::topology::fingerprint(&topology),
+            topology: topology.into_owned(),
             mesh,
             node_names: BTreeSet::new(),
             credentials: BTreeMap::new(),
@@ -72,7 +73,7 @@ impl BundleContents {
 
     fn add_node(&mut self, bundle: &Bundle, name: &str) -> Result<()> {
         ensure!(
-            bundle.get(TOPOLOGY_FILE) == Some(self.topology.as_bytes()),
+            bundle.get(TOPOLOGY_FILE).map(decode) == Some(Ok(self.topology.as_str().into())),
             "its topology differs from the first bundle's; use bundles from one run of `packetboat bundle create`"
         );
         let node = self.mesh.nodes().find(|node| node.name == name);

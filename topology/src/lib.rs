@@ -156,6 +156,15 @@ fn parse_and_validate(text: &str) -> Result<Mesh, Vec<TopologyDiagnostic>> {
     check::validate_document(document)
 }
 
+/// Parses `HOST` or `HOST:PORT`, as in a topology.
+///
+/// # Errors
+///
+/// Returns a message with the problem and its remedy.
+pub fn parse_host_and_port(text: &str) -> Result<(String, Option<u16>), String> {
+    Ok(check::addresses::parse_host_and_port(text)?)
+}
+
 /// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.
 pub fn fingerprint(text: &str) -> String {
     let mut hasher = Md5::new();

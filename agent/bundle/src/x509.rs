@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use forwarder::tls::CertificateInfo;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, date_time_ymd,
@@ -27,8 +27,6 @@ use super::needs::CertificateNeeds;
 pub(super) const DAY_SECONDS: i64 = 24 * 3600;
 const CA_LIFETIME_DAYS: i64 = 3650;
 const CERTIFICATE_LIFETIME_DAYS: i64 = 365;
-/// The number of bytes that fill one line of a PEM file.
-const PEM_LINE_BYTES: usize = 48;
 
 /// The certificates of one PEM file. Anything else in the file, such as a key, is dropped.
 pub(super) struct Chain {
@@ -295,9 +293,5 @@ fn since_epoch(seconds: i64) -> Duration {
 }
 
 fn encode_pem(label: &str, der: &[u8]) -> String {
-    let lines: Vec<_> = der
-        .chunks(PEM_LINE_BYTES)
-        .map(|chunk| BASE64_STANDARD.encode(chunk))
-        .collect();
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
+    pem::encode_config(&Pem::new(label, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
 }

@@ -5,7 +5,6 @@ mod producer;
 mod stream;
 
 use std::io::{self, Read as _, Write};
-use std::num::NonZero;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -212,7 +211,7 @@ impl EmitArguments {
         let default_port = if self.is_tls() { STOMP_TLS_PORT } else { STOMP_PORT };
         Endpoint {
             host: self.to.host.clone(),
-            port: self.to.port.map_or(default_port, NonZero::get),
+            port: self.to.port.unwrap_or(default_port),
         }
     }
 
@@ -238,29 +237,13 @@ impl EmitArguments {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct EmitTargetAddress {
     host: String,
-    port: Option<NonZero<u16>>,
+    port: Option<u16>,
 }
 
 /// Parses `HOST`, `HOST:PORT`, `[IPV6]` and `[IPV6]:PORT`.
 fn parse_address(text: &str) -> Result<EmitTargetAddress, String> {
-    let syntax_error =
-        || "expected HOST:PORT, such as packetboat-1.us.example.net:61613 or [::1]:61613".to_owned();
-    let (host, rest) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some(parts) => parts,
-        None => text.split_at(text.find(':').unwrap_or(text.len())),
-    };
-    if host.is_empty() {
-        return Err(syntax_error());
-    }
-
-    let port = match rest {
-        "" => None,
-        _ => {
-            let digits = rest.strip_prefix(':').ok_or_else(syntax_error)?;
-            Some(digits.parse().map_err(|_| syntax_error())?)
-        }
-    };
-    Ok(EmitTargetAddress { host: host.to_owned(), port })
+    let (host, port) = topology::parse_host_and_port(text)?;
+    Ok(EmitTargetAddress { host, port })
 }
 
 fn parse_prefix(text: &str) -> Result<String, String> {

@@ -1,11 +1,12 @@
-//! Parses times as people type them, or paste them from a log, an alert or a dashboard.
+//! Parses times that are given as an age, as Unix time, or in ISO 8601 with an optional date.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use forwarder::{Clock, TimeRange, WallTime};
 use jiff::Timestamp;
-use jiff::fmt::strtime;
+use jiff::civil::{Date, DateTime};
+use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
 use status::losses::format_date_time;
 use topology::mistyped::check_duration_unit;
@@ -14,18 +15,6 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const MILLISECOND: Duration = Duration::from_millis(1);
-
-const DATE_FORMATS: [&str; 6] = ["", "%Y-%m-%d ", "%Y-%m-%dT", "%Y/%m/%d ", "%a %Y-%m-%d ", "%a, %d %b %Y "];
-const TIME_FORMATS: [(&str, Duration); 2] = [("%H:%M", MINUTE), ("%H:%M:%S%.f", SECOND)];
-/// Other abbreviations, such as CST, are ambiguous.
-const ZONE_FORMATS: [&str; 8] = ["", " Z", " UTC", " GMT", " %:z", " %z", " %:::z", " %z UTC"];
-/// A date alone, and the output of `date -u` in the C, US and British locales.
-const OTHER_FORMATS: [(&str, Duration); 4] = [
-    ("%Y-%m-%d", DAY),
-    ("%a %b %e %H:%M:%S UTC %Y", SECOND),
-    ("%a %b %e %I:%M:%S %p UTC %Y", SECOND),
-    ("%a %e %b %H:%M:%S UTC %Y", SECOND),
-];
 
 /// A time on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,51 +61,37 @@ impl TimeArgument {
             _ => {}
         }
 
-        let text = text.to_ascii_uppercase();
-        for date in DATE_FORMATS {
-            for (time, precision) in TIME_FORMATS {
-                for zone in ZONE_FORMATS {
-                    if let Some(argument) =
-                        Self::parse_format(&text, &format!("{date}{time}{zone}"), precision, now)
-                    {
-                        return Some(Self {
-                            offset: argument.offset.filter(|_| !zone.is_empty()),
-                            ..argument
-                        });
-                    }
-                }
-            }
-        }
-        OTHER_FORMATS
-            .iter()
-            .find_map(|&(format, precision)| Self::parse_format(&text, format, precision, now))
+        Self::parse_iso_8601(&text.to_ascii_uppercase().replace("UTC", "Z"), now)
     }
 
-    fn parse_format(text: &str, format: &str, precision: Duration, now: WallTime) -> Option<Self> {
-        let fields = strtime::parse(format, text).ok()?;
-        let offset = fields.offset().unwrap_or(Offset::UTC);
+    /// The date and the hour's leading zero are optional, and a space may precede the offset.
+    fn parse_iso_8601(text: &str, now: WallTime) -> Option<Self> {
+        let Some((date_and_hour, rest)) = text.split_once(':') else {
+            let date = Date::strptime("%F", text).ok()?;
+            return Some(Self::absolute(to_wall_time(date.into(), Offset::UTC)?, DAY));
+        };
+
+        let (date, hour) = date_and_hour.rsplit_once([' ', 'T']).unwrap_or(("", date_and_hour));
+        let has_date = !date.is_empty();
+        let date = if has_date { date } else { "1970-01-01" };
+        let full_text = format!("{date}T{hour:0>2}:{}", rest.replacen(' ', "", 1));
+        let pieces = Pieces::parse(&full_text)
+            .ok()
+            .filter(|pieces| pieces.time_zone_annotation().is_none())?;
+
+        let offset = pieces.to_numeric_offset().unwrap_or(Offset::UTC);
         // "09:10 -09:40" is a range. No time zone has that offset.
         if offset.seconds() % (15 * 60) != 0 || offset.seconds() < -12 * 3600 {
             return None;
         }
 
-        let has_date = fields.year().is_some();
         let date = if has_date {
-            fields.to_date().ok()?
+            pieces.date()
         } else {
             offset.to_datetime(Timestamp::from_millisecond(now.0).ok()?).date()
         };
-
-        let start = WallTime(
-            offset
-                .to_timestamp(date.to_datetime(fields.to_time().ok()?))
-                .ok()?
-                .as_millisecond(),
-        );
-        // A year with two digits is a mistake.
-        if start < WallTime::EPOCH {
-            return None;
-        }
+        let start = to_wall_time(date.to_datetime(pieces.time()?), offset)?;
+        let precision = if rest.find(':') == Some(2) { SECOND } else { MINUTE };
 
         let argument = if has_date {
             Self::absolute(start, precision)
@@ -124,7 +99,7 @@ impl TimeArgument {
             let most_recent = if start > now { start - DAY } else { start };
             Self::new(most_recent, precision, TimeArgumentKind::TimeOfDay)
         };
-        Some(Self { offset: Some(offset), ..argument })
+        Some(Self { offset: pieces.to_numeric_offset(), ..argument })
     }
 
     fn absolute(start: WallTime, precision: Duration) -> Self {
@@ -164,6 +139,12 @@ impl TimeArgument {
             next_occurrence
         }
     }
+}
+
+/// Returns `None` before 1970, where a year with two digits would lead.
+fn to_wall_time(time: DateTime, offset: Offset) -> Option<WallTime> {
+    let time = WallTime(offset.to_timestamp(time).ok()?.as_millisecond());
+    (time >= WallTime::EPOCH).then_some(time)
 }
 
 /// Parses the value of `--from` or `--to`.
@@ -251,12 +232,6 @@ mod tests {
             "2026-12-18T09:10:00.000000Z",
             "2026-12-18T11:10:00.000+02:00",
             "2026-12-18 11:10:00+02",
-            "2026-12-18 09:10:00 +0000 UTC",
-            "Fri 2026-12-18 09:10:00 UTC",
-            "Fri Dec 18 09:10:00 UTC 2026",
-            "Fri Dec 18 09:10:00 AM UTC 2026",
-            "Fri 18 Dec 09:10:00 UTC 2026",
-            "Fri, 18 Dec 2026 10:10:00 +0100",
             "1797585000",
             "1797585000000",
             "20m",
@@ -279,6 +254,7 @@ mod tests {
             "09.10",
             "09:10 pm",
             "09:10 CET",
+            "09:10[Europe/Berlin]",
             "09:10 to 09:40",
             "09:10-09:40",
             "26-12-18 09:10",

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::{SteadyTime, WallTime};
+use jiff::Timestamp;
 use pipeline::delivery::UnverifiedRange;
 use spool::{DropReason, LossEntry};
 
@@ -13,11 +14,8 @@ use spool::{DropReason, LossEntry};
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// [`LossWarningLimiter::take_losses_to_log`] must be given all losses that ended within this time, or it may miss some.
 pub(crate) const WARNING_LOOKBACK: Duration = WARNING_INTERVAL.saturating_mul(2);
-/// The last millisecond of the year 9999. Later times cannot be formatted.
-const MAX_FORMATTABLE_TIME: WallTime = WallTime(253_402_300_799_999);
 /// Placeholder for a count or timestamp that could not be recovered from a corrupt file.
 const UNKNOWN: &str = "unknown";
-const DATE_BYTES: usize = "2026-12-17".len();
 
 /// Rate-limits loss warnings to one per minute for each link, reason and site.
 #[derive(Debug, Default)]
@@ -135,14 +133,17 @@ pub fn format_unverified_range(range: &UnverifiedRange, today: &str) -> String {
 
 /// Formats the UTC date of a timestamp.
 pub fn format_date(time: WallTime) -> String {
-    format_date_time(time)[..DATE_BYTES].to_owned()
+    to_timestamp(time).strftime("%F").to_string()
 }
 
 /// Formats a timestamp in UTC, to the minute: `2026-12-17 07:02`.
 pub fn format_date_time(time: WallTime) -> String {
-    let system_time = UNIX_EPOCH + time.min(MAX_FORMATTABLE_TIME).since(WallTime::EPOCH);
-    let text = humantime::format_rfc3339_seconds(system_time).to_string();
-    text[..DATE_BYTES + "T07:02".len()].replace('T', " ")
+    to_timestamp(time).strftime("%F %R").to_string()
+}
+
+/// A corrupt file may have any time, so it is clamped to those that can be formatted.
+fn to_timestamp(time: WallTime) -> Timestamp {
+    Timestamp::from_millisecond(time.0.max(0)).unwrap_or(Timestamp::MAX)
 }
 
 /// Returns why metrics were dropped.

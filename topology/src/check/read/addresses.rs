@@ -149,17 +149,19 @@ fn has_credentials(url: &str) -> bool {
 }
 
 pub(super) fn parse_endpoint(text: &str, default_port: u16) -> ConfigParseResult<Endpoint> {
+    let (host, port) = parse_host_and_port(text)?;
+    Ok(Endpoint { host, port: port.unwrap_or(default_port) })
+}
+
+pub(crate) fn parse_host_and_port(text: &str) -> ConfigParseResult<(String, Option<u16>)> {
     if let Some(address_end) = text.find(['/', '?', '#']) {
         let fix = format!("remove `{}`", escape_for_message(&text[address_end..]));
         return invalid_text_error(text, "must contain only a host and port", fix);
     }
 
     let (host_text, port_text) = split_port(text)?;
-    let port = match port_text {
-        Some(digits) => parse_port(digits)?,
-        None => default_port,
-    };
-    Ok(Endpoint { host: parse_host(host_text)?, port })
+    let port = port_text.map(parse_port).transpose()?;
+    Ok((parse_host(host_text)?, port))
 }
 
 /// `host`, `host:port`, `[v6]` or `[v6]:port`.

@@ -34,10 +34,8 @@ pub(crate) const KEYS: &[ConfigKeySpec] = &[
 const ROLES: [(&str, ()); 1] = [("node", ())];
 const USERS_FIX: &str = "use a map from logins to permissions, or remove the key";
 
-/// Minimum lengths in base64. The salt needs 8 bytes, the least that argon2 accepts. The hash needs 16 bytes,
-/// because a shorter one could match by chance.
-const MIN_SALT_CHARS: usize = 11;
-const MIN_HASH_CHARS: usize = 22;
+/// A shorter hash could match by chance.
+const MIN_HASH_BYTES: usize = 16;
 const HASH_FIX: &str = "create one with `packetboat passcode`";
 
 /// argon2 requires this much memory per lane.
@@ -174,34 +172,23 @@ fn read_inline_hash(value: &ConfigValue<'_>) -> ConfigCheckResult<String> {
 /// The cost parameters of a hash: memory in KiB, passes and lanes. `None` unless the input is a complete hash in the
 /// PHC string format, `$argon2id$v=19$m=..,t=..,p=..$SALT$HASH`.
 fn parse_argon2_costs(text: &str) -> Option<[u32; 3]> {
-    let fields: Vec<_> = text.split('$').collect();
-    let ["", "argon2id", "v=19" | "v=16", parameters, salt, hash] = fields[..] else {
-        return None;
-    };
-
-    let is_complete = salt.len() >= MIN_SALT_CHARS && hash.len() >= MIN_HASH_CHARS;
-    if !is_complete || !is_base64(salt) || !is_base64(hash) {
+    let hash = phc::PasswordHash::new(text).ok()?;
+    if !matches!(hash.version, Some(16 | 19))
+        || hash.hash?.len() < MIN_HASH_BYTES
+        || hash.params.iter().count() != 3
+    {
         return None;
     }
 
-    let parameters: Vec<_> = parameters.split(',').collect();
-    let [memory, passes, lanes] = parameters[..] else {
-        return None;
-    };
-    let memory: u32 = memory.strip_prefix("m=")?.parse().ok()?;
-    let passes: u32 = passes.strip_prefix("t=")?.parse().ok()?;
-    let lanes: u32 = lanes.strip_prefix("p=")?.parse().ok()?;
+    let memory = hash.params.get_decimal("m")?;
+    let passes = hash.params.get_decimal("t")?;
+    let lanes = hash.params.get_decimal("p")?;
 
     let min_memory = lanes.saturating_mul(MIN_MEMORY_KIB_PER_LANE);
     if passes == 0 || lanes == 0 || memory < min_memory {
         return None;
     }
     Some([memory, passes, lanes])
-}
-
-fn is_base64(text: &str) -> bool {
-    text.bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"+/".contains(&byte))
 }
 
 /// The node that logs in as this user, and the value that declares it. `None` without `role: node`.

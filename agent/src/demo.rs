@@ -27,5 +27,4 @@ pub(crate) mod plain;
 pub(crate) mod poller;
 mod producers;
 pub(crate) mod runner;
-pub(crate) mod size;
 mod sockets;

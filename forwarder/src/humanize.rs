@@ -26,16 +26,6 @@ pub fn format_count(count: u64, singular: &str, plural: &str) -> String {
     format!("{} {}", format_thousands(count), pluralize(count, singular, plural))
 }
 
-/// Formats a number of bytes.
-pub fn format_size(bytes: u64) -> String {
-    let mib = bytes as f64 / f64::from(1 << 20);
-    if mib >= 1024.0 {
-        format!("{:.1} GiB", mib / 1024.0)
-    } else {
-        format!("{mib:.1} MiB")
-    }
-}
-
 /// An argument in a command meant for copy and paste. It is quoted if a shell would expand or split it.
 #[derive(Debug, Clone)]
 pub struct ShellWord<'a>(Cow<'a, str>);

@@ -8,6 +8,7 @@ use std::fmt::{self, Write};
 
 use crate::model::{Agent, Mesh};
 use crate::route::{HopKind, MetricRouteWaypoint, RouteHop};
+use crate::text::truncate;
 use layout::{DiagramLayout, DiagramPoint, PixelSize};
 
 /// The character width for names. The font is monospaced, so the text fits its box in every browser.
@@ -297,11 +298,7 @@ impl DiagramArrow {
 
     /// The patterns, truncated to fit.
     fn label(&self) -> String {
-        let text = self.patterns.join(" ");
-        if text.chars().count() <= MAX_LABEL_CHARS {
-            return text;
-        }
-        text.chars().take(MAX_LABEL_CHARS - 1).chain(['…']).collect()
+        truncate(&self.patterns.join(" "), MAX_LABEL_CHARS - 1)
     }
 
     /// Writes the label, if any, in the middle of the first segment of `route`.

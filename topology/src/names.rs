@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use crate::text::is_invisible;
+use crate::text::truncate;
 
 /// Maximum length of a mesh, node or link name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
@@ -43,12 +44,7 @@ pub(crate) fn closest_match<'a>(
 /// Makes a string from the file safe for terminals and logs by escaping control characters and truncating it.
 pub fn escape_for_message(text: &str) -> String {
     let mut out = String::new();
-    for (index, char) in text.chars().enumerate() {
-        if index == MAX_QUOTED_CHARS {
-            out.push_str("...");
-            break;
-        }
-
+    for char in truncate(text, MAX_QUOTED_CHARS).chars() {
         if is_invisible(char) {
             // Writing into a String does not fail.
             _ = write!(out, "{}", char.escape_unicode());

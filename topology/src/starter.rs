@@ -10,6 +10,7 @@ pub use self::deployment::{DeploymentNode, DeploymentOptions};
 use crate::check::{addresses, prometheus};
 use crate::model::{Endpoint, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
 use crate::names::{NAME_RULE, escape_for_message, is_valid_name};
+use crate::text::quote_yaml;
 
 /// The name of the broker.
 const BROKER_NAME: &str = "mq";
@@ -172,7 +173,7 @@ impl std::fmt::Debug for StarterTopologyHost<'_> {
 
 /// The header of a generated file.
 pub fn render_file_header(mesh: &str) -> String {
-    let mesh = format_yaml_scalar(mesh);
+    let mesh = quote_yaml(mesh);
     format!(
         "# yaml-language-server: $schema=/usr/share/packetboat/topology.schema.json
 # The topology of a Packetboat mesh. It describes the whole mesh, so every host can use the same file.
@@ -207,7 +208,7 @@ impl StarterTopologyOptions {
             return String::new();
         }
 
-        let url = format_yaml_scalar(&self.next_hop.url);
+        let url = quote_yaml(&self.next_hop.url);
         let login = self.render_login(local_host, "    ");
 
         format!(
@@ -223,8 +224,8 @@ brokers:
     fn render_login(&self, local_host: StarterTopologyHost<'_>, indent: &str) -> String {
         let Some(login) = &self.login else { return String::new() };
 
-        let login = format_yaml_scalar(login);
-        let file = format_yaml_scalar(&local_host.passcode_file.to_string_lossy());
+        let login = quote_yaml(login);
+        let file = quote_yaml(&local_host.passcode_file.to_string_lossy());
         format!("{indent}login: {login}\n{indent}passcode_file: {file} # its first line is the passcode\n")
     }
 
@@ -251,8 +252,8 @@ brokers:
 
         let [stomp, graphite, http] = [stomp, graphite, http].map(address);
 
-        let name = format_yaml_scalar(&self.agent);
-        let dir = format_yaml_scalar(&local_host.spool_dir.to_string_lossy());
+        let name = quote_yaml(&self.agent);
+        let dir = quote_yaml(&local_host.spool_dir.to_string_lossy());
         let forward = self.render_forward(local_host);
         format!(
             "
@@ -282,7 +283,7 @@ agents:
             NextHopProtocol::Graphite | NextHopProtocol::Prometheus => format!(
                 "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
                 self.next_hop.name(),
-                format_yaml_scalar(&self.next_hop.url),
+                quote_yaml(&self.next_hop.url),
                 self.render_login(local_host, "      "),
             ),
         }
@@ -294,7 +295,7 @@ agents:
         };
 
         let name = database.name();
-        let url = format_yaml_scalar(&database.url);
+        let url = quote_yaml(&database.url);
         let http = ports.reserve_first_free(&HTTP_PORTS);
         format!(
             "
@@ -331,23 +332,6 @@ impl UsedPorts {
         self.0.push(port);
         port
     }
-}
-
-/// Formats a string as a YAML scalar, quoting it if necessary.
-pub fn format_yaml_scalar(text: &str) -> String {
-    const KEYWORDS: [&str; 7] = ["true", "false", "null", "yes", "no", "on", "off"];
-
-    let is_word = text.starts_with(|char: char| char.is_ascii_alphabetic() || char == '/')
-        && text
-            .chars()
-            .all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
-    let is_keyword = KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
-    if is_word && !is_keyword {
-        return text.to_owned();
-    }
-
-    // YAML accepts JSON strings.
-    serde_json::Value::from(text).to_string()
 }
 
 #[cfg(test)]

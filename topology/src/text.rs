@@ -121,6 +121,54 @@ impl Display for EscapedBytes<'_> {
     }
 }
 
+/// Shortens `text` to `max_chars` characters and an ellipsis.
+pub fn truncate(text: &str, max_chars: usize) -> String {
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Formats a number of bytes in its largest unit.
+pub fn format_size(bytes: u64) -> String {
+    const UNITS: [(&str, u64); 4] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+
+    match UNITS.into_iter().find(|&(_, scale)| bytes >= scale) {
+        Some((unit, scale)) => format!("{:.1} {unit}", bytes as f64 / scale as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Quotes `text` as needed for every YAML parser to read it as this string.
+pub fn quote_yaml(text: &str) -> String {
+    const KEYWORDS: [&str; 9] = ["true", "false", "null", "y", "n", "yes", "no", "on", "off"];
+
+    let is_word = text.starts_with(|char: char| char.is_ascii_alphabetic() || char == '/')
+        && text
+            .chars()
+            .all(|char| char.is_ascii_alphanumeric() || "-_./".contains(char));
+    let is_keyword = KEYWORDS.iter().any(|keyword| keyword.eq_ignore_ascii_case(text));
+    if is_word && !is_keyword {
+        return text.to_owned();
+    }
+
+    // Single quotes keep the backslashes of a regular expression readable.
+    if text.contains('\\') && !text.contains(is_invisible) {
+        return format!("'{}'", text.replace('\'', "''"));
+    }
+
+    // YAML accepts JSON strings, but not every invisible character in them.
+    let mut scalar = String::new();
+    for char in serde_json::Value::from(text).to_string().chars() {
+        if is_invisible(char) {
+            scalar += &format!("\\U{:08x}", u32::from(char));
+        } else {
+            scalar.push(char);
+        }
+    }
+    scalar
+}
+
 /// Returns the form of a word or phrase that agrees with `count`.
 pub fn pluralize<'a>(count: impl TryInto<u64>, singular: &'a str, plural: &'a str) -> &'a str {
     if matches!(count.try_into(), Ok(1)) {
@@ -133,6 +181,22 @@ pub fn pluralize<'a>(count: impl TryInto<u64>, singular: &'a str, plural: &'a st
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sizes_have_a_unit() {
+        let texts = [0, 1023, 1024, 1536, 4 << 20, 4 << 30, 5 << 40].map(format_size);
+        assert_eq!(texts, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "4.0 MiB", "4.0 GiB", "5.0 TiB"]);
+    }
+
+    #[test]
+    fn quoted_text_is_read_back_unchanged() {
+        for text in
+            ["a.b", "No", "null", "1e3", "", " a", "a: b", "it's \\d+", "\\\t", "\"\u{85}\u{feff}\"", "温度"]
+        {
+            let value: serde_yaml::Value = serde_yaml::from_str(&quote_yaml(text)).unwrap();
+            assert_eq!(value.as_str(), Some(text));
+        }
+    }
 
     #[test]
     fn each_byte_is_visible() {

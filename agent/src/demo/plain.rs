@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use topology::text::format_size;
 
 use crate::demo::outcome::DemoOutcome;
 use crate::demo::poller::DemoSnapshot;
 use crate::demo::runner::{self, DMZ_RATE_DIVISOR, DemoControls};
-use crate::demo::size::format_size;
 
 /// When the link is cut, the link is restored and the producers stop, as fractions of the run time. The remaining time
 /// lets metrics in transit arrive.

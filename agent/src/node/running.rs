@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use access::clients::ClientLimiter;
 use anyhow::Result;
-use forwarder::humanize::format_size;
 use forwarder::{LogThrottle, WallTime};
 use inputs::{post, stomp};
 use metrics::NodeMetrics;
@@ -20,6 +19,7 @@ use status::survey::SurveyHistory;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use topology::text::format_size;
 
 use super::admin::AdminStateStore;
 use super::environment::NodeEnvironment;

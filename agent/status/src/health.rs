@@ -9,9 +9,10 @@ use forwarder::{SteadyTime, WallTime};
 use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
+use topology::text::truncate;
 
 use crate::problem::{ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
-use crate::{LinkStatusView, NodeStatus, SpoolForecastView, network, truncate_text};
+use crate::{LinkStatusView, NodeStatus, SpoolForecastView, network};
 
 const MAX_REPORTED_PROBLEMS: usize = 5;
 const MAX_NAME_CHARS: usize = 200;
@@ -177,10 +178,10 @@ impl PeerHealthReport {
 
     /// Limits the number of problems and the length of each text.
     fn into_truncated(mut self) -> Self {
-        self.version = truncate_text(&self.version, MAX_NAME_CHARS);
+        self.version = truncate(&self.version, MAX_NAME_CHARS);
         self.topology = self
             .topology
-            .map(|fingerprint| truncate_text(&fingerprint, MAX_NAME_CHARS));
+            .map(|fingerprint| truncate(&fingerprint, MAX_NAME_CHARS));
 
         self.problems.truncate(MAX_REPORTED_PROBLEMS);
         for entry in &mut self.problems {

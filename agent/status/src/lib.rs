@@ -513,14 +513,6 @@ impl SpoolForecastView {
     }
 }
 
-/// Truncates `text` to `max_chars` characters.
-pub(crate) fn truncate_text(text: &str, max_chars: usize) -> String {
-    match text.char_indices().nth(max_chars) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
-}
-
 /// Rounds down to whole seconds. `None` for infinity.
 fn floor_seconds(seconds: f64) -> Option<u64> {
     let duration = Duration::try_from_secs_f64(seconds).ok()?;

@@ -34,8 +34,9 @@ use std::collections::HashSet;
 
 use forwarder::humanize::format_thousands;
 use forwarder::{RoundedDuration, WallTime};
+use topology::text::truncate;
 
-use crate::{NodeStatus, truncate_text};
+use crate::{NodeStatus};
 
 pub use super::problem::{Component, ProblemKind, ProblemSubject, Severity, StatusProblem};
 pub(crate) use super::problem::{ComponentKind, ProblemImpactTiming};
@@ -92,7 +93,7 @@ impl StatusProblem {
 
     /// Returns a copy without the headline, and with each text truncated to `max_chars` characters.
     pub(crate) fn with_truncated_texts(&self, max_chars: usize) -> Self {
-        let subject = truncate_text(&self.subject.to_string(), max_chars).as_str().into();
+        let subject = truncate(&self.subject.to_string(), max_chars).as_str().into();
         Self {
             subject,
             component: self.component.with_truncated_names(max_chars),
@@ -101,8 +102,8 @@ impl StatusProblem {
                 .as_ref()
                 .map(|cause| cause.with_truncated_names(max_chars)),
             headline: None,
-            text: truncate_text(&self.text, max_chars),
-            remedy: truncate_text(&self.remedy, max_chars),
+            text: truncate(&self.text, max_chars),
+            remedy: truncate(&self.remedy, max_chars),
             ..*self
         }
     }

@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio_stomp::client::ClientCodec;
 use tokio_stomp::{AckMode, ToServer};
 use tokio_util::codec::Encoder;
+use topology::text::truncate;
 
 use super::head::{self, write_frame_head};
 use super::inbox::{FrameParseError, UnparsedStompFrame};
@@ -340,11 +341,7 @@ fn single_line_excerpt(text: &str) -> String {
         .split(|c: char| c.is_whitespace() || c.is_control())
         .filter(|word| !word.is_empty());
     let line = words.collect::<Vec<_>>().join(" ");
-
-    match line.char_indices().nth(MAX_ERROR_TEXT_CHARS) {
-        Some((end, _)) => format!("{}...", &line[..end]),
-        None => line,
-    }
+    truncate(&line, MAX_ERROR_TEXT_CHARS)
 }
 
 #[cfg(test)]

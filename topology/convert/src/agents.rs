@@ -4,10 +4,11 @@ use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use topology::starter::render_file_header;
+use topology::text::quote_yaml;
 
 use super::aggregation::AgentStages;
 use super::relay::{ParsedRelayConfig, RelayListener, RelayRoutingStep};
-use super::{RelayConversionDraft, RelayConversionNote, RelayConversionOptions, quote_yaml, routing};
+use super::{RelayConversionDraft, RelayConversionNote, RelayConversionOptions, routing};
 
 const FIRST_HTTP_PORT: usize = 9613;
 

@@ -4,11 +4,12 @@ use std::rc::Rc;
 
 use topology::model::{Aggregate, AggregateFunction, ResultTimestamp};
 use topology::names::escape_for_message;
+use topology::text::quote_yaml;
 
 use super::condition::{NameCondition, NameConditionPattern, format_regex_pattern};
 use super::name_template::{NameScope, NameSet, NameTemplate};
 use super::target::RelayTarget;
-use super::{RelayConfigLocation, RelayConversionDraft, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft};
 
 /// The pattern for all names with tags.
 pub(super) const TAGGED_NAMES: &str = "regex+tags ;";

@@ -13,13 +13,14 @@ use std::rc::Rc;
 use regex_automata::meta::Regex;
 use topology::model::GRAPHITE_PORT;
 use topology::names::escape_for_message;
+use topology::text::quote_yaml;
 
 use super::aggregate::ResultRoute;
 use super::condition::format_regex_pattern;
 use super::expression::RegexDialect;
 use super::relay::{InstalledRelay, ParsedRelayConfig, RelayListener};
 use super::target::{RelayDestinationParts, RelayTarget, split_destination};
-use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment};
 use aggregate::CRelayAggregate;
 use cluster::CRelayCluster;
 use replacement::translate_replacement;

@@ -10,12 +10,13 @@ use std::rc::Rc;
 
 use topology::model::is_loopback;
 use topology::names::escape_for_message;
+use topology::text::quote_yaml;
 
 use super::condition::{NameCondition, subtract_condition};
 use super::expression::RegexDialect;
 use super::relay::{InstalledRelay, ParsedRelayConfig};
 use super::target::{RelayTarget, shard_address, split_destination};
-use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment};
 use sections::{IniSection, IniSetting, daemon_instances, parse_ini_sections};
 
 /// The plaintext port of the relay in the stock carbon.conf.

@@ -29,7 +29,7 @@ use std::{fmt, io};
 
 use topology::Topology;
 use topology::model::Agent;
-use topology::text::is_invisible;
+use topology::text::quote_yaml;
 
 use relay::ParsedRelayConfig;
 use target::RelayTarget;
@@ -281,26 +281,6 @@ impl RelayConversionDraft {
         }
         first
     }
-}
-
-/// Quotes `text` as needed for every YAML parser to read it as this string.
-fn quote_yaml(text: &str) -> String {
-    let is_boolean = ["y", "n", "yes", "no", "on", "off"]
-        .iter()
-        .any(|word| word.eq_ignore_ascii_case(text));
-    if is_boolean || (text.contains('\\') && !text.contains(is_invisible)) {
-        return format!("'{}'", text.replace('\'', "''"));
-    }
-
-    let mut scalar = String::new();
-    for char in topology::starter::format_yaml_scalar(text).chars() {
-        if is_invisible(char) {
-            scalar += &format!("\\U{:08x}", u32::from(char));
-        } else {
-            scalar.push(char);
-        }
-    }
-    scalar
 }
 
 fn format_yaml_list(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {

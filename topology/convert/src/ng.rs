@@ -8,12 +8,13 @@ use std::path::Path;
 
 use regex_syntax::escape;
 use topology::names::escape_for_message;
+use topology::text::quote_yaml;
 
 use super::condition::{NameCondition, format_regex_pattern, subtract_condition};
 use super::expression::RegexDialect;
 use super::relay::ParsedRelayConfig;
 use super::target::{RelayDestinationParts, split_destination};
-use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft, RelayHostEnvironment};
 use regex::{split_variable, translate_regex_condition, translate_replacement};
 use table::{NgRoutingTable, NgTableEntry};
 

@@ -6,11 +6,13 @@
 
 use std::collections::HashSet;
 
+use topology::text::quote_yaml;
+
 use super::aggregation::{AgentStages, PrefixedResultRoute};
 use super::condition::{NameCondition, NameConditionPattern};
+use super::format_yaml_list;
 use super::relay::{ParsedRelayConfig, RelayRoutingStep};
 use super::target::RelayTarget;
-use super::{format_yaml_list, quote_yaml};
 
 /// The name prefix of an agent's self-metrics.
 const SELF_METRICS_PREFIX: &str = "carbon.packetboat.";

@@ -4,8 +4,9 @@ use std::rc::Rc;
 
 use topology::model::{DatabaseUpstream, Endpoint, Link, LoadBalancing, is_loopback};
 use topology::names::escape_for_message;
+use topology::text::quote_yaml;
 
-use super::{RelayConfigLocation, RelayConversionDraft, format_yaml_list, quote_yaml};
+use super::{RelayConfigLocation, RelayConversionDraft, format_yaml_list};
 
 /// The destination of a link. Identical relay destinations share one target.
 #[derive(Debug)]

@@ -171,14 +171,10 @@ fn glob_to_regex(pattern: &NamePattern) -> String {
 
     let mut parts = Vec::new();
     for part in glob.split("**") {
-        let literals: Vec<_> = part.split('*').map(hex_escape).collect();
+        let literals: Vec<_> = part.split('*').map(regex_syntax::escape).collect();
         parts.push(literals.join("[^.]*"));
     }
     format!("^{}{end_anchor}", parts.join(".*"))
-}
-
-fn hex_escape(literal: &str) -> String {
-    literal.bytes().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
 #[cfg(test)]

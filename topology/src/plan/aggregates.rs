@@ -4,11 +4,11 @@ use humantime::format_duration;
 
 use super::change::NodeChangeRecorder;
 use super::change::TopologyChangeEffect::{Filter, Note, Orphan};
-use crate::check::quantities::format_size;
 use crate::dead_rules::is_proven_superset;
 use crate::model::{
     Agent, Aggregate, DEFAULT_AGGREGATE_MEMORY_BYTES, NamePattern, aggregation_delay, longest_waits,
 };
+use crate::text::format_size;
 
 pub(super) fn report_aggregate_changes(effects: &mut NodeChangeRecorder<'_>, old: &Agent, new: &Agent) {
     if old.aggregates != new.aggregates {

@@ -5,11 +5,12 @@ use std::collections::HashMap;
 
 use super::change::TopologyChangeEffect::{self, Drop, Orphan, Refuse, Reroute};
 use super::change::{NodeChangeRecorder, SpoolLimitBound, TightenedLimit, tightened_limit};
-use crate::check::quantities::{format_duration, format_size};
+use crate::check::quantities::format_duration;
 use crate::model::{
     Agent, BacklogId, BacklogSuccessor, DEFAULT_SPOOL_BYTES, Link, LinkFilter, Mesh, NewBacklog, OldBacklog,
     OverflowPolicy, QueueSettings, ShardLinkName, find_successors,
 };
+use crate::text::format_size;
 
 /// Reports what becomes of each backlog, assuming that none is empty.
 pub(super) fn report_backlog_changes<'m>(

@@ -6,6 +6,7 @@
 use super::{HIDDEN, address, contains_word};
 use crate::Topology;
 use crate::check::{ConfigKeySpec, ConfigValueType, TOP_LEVEL_KEYS};
+use crate::text::quote_yaml;
 use crate::yaml::{self, YamlNode};
 
 /// The keys whose strings are shown. Booleans, counts and keywords are shown because of their type.
@@ -124,12 +125,12 @@ impl RedactingYamlWriter {
             YamlNode::Text(text) if field == FieldSensitivity::Address => {
                 let address = address::redact_address(text.trim_end());
                 self.secrets.extend(address.secrets.into_iter().map(str::to_owned));
-                self.output.extend([" ", &quote_if_needed(&address.text)]);
+                self.output.extend([" ", &quote_yaml(&address.text)]);
             }
             // A pattern for the `instance` label may contain an exporter address.
             YamlNode::Text(text) => self
                 .output
-                .extend([" ", &quote_if_needed(&address::redact_secrets_in_addresses(text))]),
+                .extend([" ", &quote_yaml(&address::redact_secrets_in_addresses(text))]),
         }
     }
 
@@ -165,24 +166,10 @@ impl RedactingYamlWriter {
     /// Starts a line with a key, which is hidden if it has no `public_name`.
     fn write_key(&mut self, public_name: Option<&str>, depth: usize) {
         let key = match public_name {
-            Some(name) => quote_if_needed(&address::redact_secrets_in_addresses(name)),
+            Some(name) => quote_yaml(&address::redact_secrets_in_addresses(name)),
             None => HIDDEN.to_owned(),
         };
         self.output.extend(["\n", &"  ".repeat(depth), &key, ":"]);
-    }
-}
-
-fn quote_if_needed(text: &str) -> String {
-    let is_word = text.starts_with(char::is_alphabetic)
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-    let is_keyword = matches!(text.to_lowercase().as_str(), "true" | "false" | "null");
-
-    if is_word && !is_keyword {
-        text.to_owned()
-    } else {
-        serde_json::Value::from(text).to_string()
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::{
-    BROKER_NAME, NextHopProtocol, StarterNextHop, format_yaml_scalar, parse_name, render_file_header,
-};
+use super::{BROKER_NAME, NextHopProtocol, StarterNextHop, parse_name, render_file_header};
 use crate::check::addresses;
 use crate::model::{DeclaredMachine, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
+use crate::text::quote_yaml;
 
 const HTTPS_PORT: u16 = 9614;
 
@@ -134,7 +133,7 @@ impl DeploymentOptions {
     }
 
     fn render_anchors(&self, broker_name: &str) -> String {
-        let broker = format_yaml_scalar(broker_name);
+        let broker = quote_yaml(broker_name);
         let passcode = format!("passcode_file: /etc/packetboat/{broker_name}.passcode");
         let inputs = format!("graphite: \"[::]:{GRAPHITE_PORT}\", stomp: 127.0.0.1:{STOMP_PORT}");
         let http = format!("http: 127.0.0.1:{HTTP_PORT}");
@@ -146,13 +145,11 @@ impl DeploymentOptions {
             NextHopProtocol::Graphite => {
                 format!("graphite: [{}]", format_address(&self.database.endpoint.to_string()))
             }
-            _ => format!("to: {}", format_yaml_scalar(&self.database.url)),
+            _ => format!("to: {}", quote_yaml(&self.database.url)),
         };
         if let Some(url) = &self.graphite_web {
-            database += &format!(
-                "\n  graphite_web: {} # reports the metrics that carbon drops",
-                format_yaml_scalar(url)
-            );
+            database +=
+                &format!("\n  graphite_web: {} # reports the metrics that carbon drops", quote_yaml(url));
         }
 
         let mut text = format!(
@@ -200,7 +197,7 @@ x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
         let scheme = if is_tls { "stomp+tls" } else { "stomp" };
         let url = format_address(&format!("{scheme}://{}", self.broker.endpoint));
 
-        let mut text = format!("\nbrokers:\n  {}:\n    urls: [{url}]\n", format_yaml_scalar(name));
+        let mut text = format!("\nbrokers:\n  {}:\n    urls: [{url}]\n", quote_yaml(name));
         if is_tls {
             text += "    tls: { ca: /etc/packetboat/ca.pem }\n";
         }
@@ -213,8 +210,8 @@ x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
         let mut text = "\nagents:\n".to_owned();
         for (anchor, agents) in [("site", &self.sites), ("dmz", &self.dmzs)] {
             for agent in agents {
-                let name = format_yaml_scalar(&agent.name);
-                let host = format_yaml_scalar(&agent.host);
+                let name = quote_yaml(&agent.name);
+                let host = quote_yaml(&agent.host);
                 text += &format!(
                     "  {name}: {{ <<: *{anchor}, host: {host}, forward: {{ <<: *link, login: {name} }} }}\n"
                 );
@@ -223,8 +220,8 @@ x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
 
         text += "\nconsumers:\n";
         for (index, consumer) in consumers.iter().enumerate() {
-            let name = format_yaml_scalar(&consumer.name);
-            let host = format_yaml_scalar(&consumer.host);
+            let name = quote_yaml(&consumer.name);
+            let host = quote_yaml(&consumer.host);
             let earlier_nodes = self.sites.iter().chain(&self.dmzs).chain(&consumers[..index]);
             let neighbors = earlier_nodes.filter(|node| node.runs_on(&consumer.host)).count();
             if neighbors == 0 {
@@ -287,7 +284,7 @@ fn check_names(nodes: &[&DeploymentNode], broker_name: &str) -> Result<(), Strin
 /// Formats a validated address as a YAML list item. Only the brackets of an IPv6 address need quotes.
 fn format_address(address: &str) -> String {
     if address.contains('[') {
-        return format_yaml_scalar(address);
+        return quote_yaml(address);
     }
     address.to_owned()
 }

@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use topology::model::{InboundPeer, self_metric_prefix};
+use topology::text::truncate;
 
 use crate::users::Permissions;
 
@@ -128,10 +129,11 @@ impl TrustedPeer {
 
 /// Truncates and escapes a header value for an error message.
 fn escaped_excerpt(bytes: &[u8]) -> String {
-    const MAX_EXCERPT_BYTES: usize = 60;
+    const MAX_EXCERPT_CHARS: usize = 60;
 
-    let excerpt = &bytes[..bytes.len().min(MAX_EXCERPT_BYTES)];
-    String::from_utf8_lossy(excerpt).escape_debug().to_string()
+    truncate(&String::from_utf8_lossy(bytes), MAX_EXCERPT_CHARS)
+        .escape_debug()
+        .to_string()
 }
 
 #[cfg(test)]

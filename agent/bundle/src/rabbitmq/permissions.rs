@@ -16,7 +16,7 @@ pub(super) struct ResourceSet(BTreeSet<String>);
 
 impl ResourceSet {
     fn add(&mut self, name: &str) {
-        self.0.insert(escape_regex(name));
+        self.0.insert(regex_syntax::escape(name));
     }
 
     /// Returns a regular expression that matches only these names.
@@ -59,7 +59,7 @@ impl Permissions {
             Destination::Exchange(exchange) => {
                 self.read.add(&exchange);
                 let queue = match find_header(headers, "x-queue-name") {
-                    Some(name) => escape_regex(name),
+                    Some(name) => regex_syntax::escape(name),
                     None => SUBSCRIPTION_QUEUES.to_owned(),
                 };
                 for resources in [&mut self.configure, &mut self.write, &mut self.read] {
@@ -186,15 +186,4 @@ impl<'m> BrokerUsage<'m> {
 fn find_header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
     let (_, value) = headers.iter().find(|(key, _)| key == name)?;
     Some(value)
-}
-
-fn escape_regex(name: &str) -> String {
-    let mut escaped = String::new();
-    for character in name.chars() {
-        if r"\.+*?()|[]{}^$".contains(character) {
-            escaped.push('\\');
-        }
-        escaped.push(character);
-    }
-    escaped
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use foldhash::HashMap;
 use foldhash::quality::FixedState;
 use tokio::time::Instant;
+use topology::text::truncate;
 
 use super::names::ResourceAttributes;
 
@@ -146,7 +147,7 @@ fn distinguishing_attribute(first: &ResourceAttributes, second: &ResourceAttribu
         .chain(second.keys())
         .filter(|&key| first.get(key) != second.get(key));
     let best_key = differing_keys.min_by_key(|key| attribute_suggestion_rank(key))?;
-    Some(best_key.chars().take(MAX_SUGGESTION_CHARS).collect())
+    Some(truncate(&best_key, MAX_SUGGESTION_CHARS))
 }
 
 /// Ranks the preferred attributes first, then other names, and then the rest.

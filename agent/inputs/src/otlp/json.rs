@@ -8,6 +8,7 @@ use forwarder::remote_write::protobuf::{put_bytes_field, put_fixed64_field, put_
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
+use topology::text::truncate;
 
 use self::OtlpJsonFieldType::{Base64, Double, Fixed64, Flag, Id, Nested, Signed, Temporality, Text, Varint};
 use super::{MAX_BODY_BYTES, OtlpError};
@@ -161,7 +162,7 @@ pub(crate) fn otlp_json_to_protobuf(json: &[u8]) -> Result<Vec<u8>, OtlpError> {
     if let Err(error) = result
         && !json.is_empty()
     {
-        let reason = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
+        let reason = truncate(&error.to_string(), MAX_ERROR_CHARS);
         return Err(OtlpError::MalformedBody(reason));
     }
     Ok(out)

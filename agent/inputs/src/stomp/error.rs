@@ -8,6 +8,7 @@ use access::users::{AuthenticationError, NodeImpersonationError};
 use forwarder::RoundedDuration;
 use forwarder::stomp::DRAINED_MESSAGE;
 use forwarder::wire::UPGRADE_REMEDY;
+use topology::text::truncate;
 
 use super::decode::FramingError;
 use super::frame::ClientFrame;
@@ -145,8 +146,8 @@ pub(super) fn required_header<'a>(
         .ok_or_else(|| StompSessionRejection::MissingHeader { command: frame.command.as_str(), header })
 }
 
-/// Returns a node's reason for rejecting a batch, truncated to 1000 bytes.
+/// Returns a node's reason for rejecting a batch, truncated to 1000 characters.
 pub(super) fn truncate_peer_rejection_reason(bytes: &[u8]) -> String {
-    const MAX_REASON_BYTES: usize = 1000;
-    String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_REASON_BYTES)]).into_owned()
+    const MAX_REASON_CHARS: usize = 1000;
+    truncate(&String::from_utf8_lossy(bytes), MAX_REASON_CHARS)
 }

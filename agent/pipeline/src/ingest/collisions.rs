@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::exporter_label::to_graphite_name;
 use topology::model::{Rule, apply_rules_uncompiled};
+use topology::text::truncate;
 
 /// Series are compared within one period. A collision is reported until the end of the next one.
 const PERIOD: Duration = Duration::from_secs(10 * 60);
@@ -145,10 +146,12 @@ impl MergingRules {
             }
         }
 
-        let truncate = |text: &str| text.chars().take(MAX_EXAMPLE_CHARS).collect();
         Some(RuleCollisionView {
-            rule: truncate(&rule_texts.join(", ")),
-            example: truncate(&String::from_utf8_lossy(&to_graphite_name(output.as_bytes()))),
+            rule: truncate(&rule_texts.join(", "), MAX_EXAMPLE_CHARS),
+            example: truncate(
+                &String::from_utf8_lossy(&to_graphite_name(output.as_bytes())),
+                MAX_EXAMPLE_CHARS,
+            ),
         })
     }
 }

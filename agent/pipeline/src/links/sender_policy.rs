@@ -8,6 +8,7 @@ use forwarder::source::subscription::{DeadLetterWrite, SenderPolicy, SenderViola
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use topology::model::{BrokerLogins, USER_ID_HEADER};
+use topology::text::truncate;
 
 use crate::links::validator::IntakeLineValidator;
 use crate::peers::PeerTracker;
@@ -45,7 +46,7 @@ impl SenderPolicy for BrokerSenderPolicy {
         let (reason, description) = match kind {
             SenderViolationKind::WrongLogin(agent) => (
                 SenderRejectionReason::WrongLogin,
-                format!("claims to be {}, which has another login", truncate(&agent)),
+                format!("claims to be {}, which has another login", truncate(&agent, MAX_NAME_CHARS)),
             ),
             SenderViolationKind::UnknownFormat => (
                 SenderRejectionReason::WrongLogin,
@@ -73,8 +74,4 @@ impl SenderPolicy for BrokerSenderPolicy {
         self.validator
             .store_forbidden_lines(&login, reason, &description, lines, will_be_resent)
     }
-}
-
-fn truncate(name: &str) -> String {
-    name.chars().take(MAX_NAME_CHARS).collect()
 }

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_count, format_size, format_thousands};
+use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
 use pipeline::delivery::{LATE_THRESHOLD, OWN_COPIES_BACKLOG};
 use pipeline::ingest::{CardinalityTallyView, MAX_RULES_SHOWN};
@@ -13,6 +13,7 @@ use status::losses::format_date_time;
 use status::next_hop::NextHopDetails;
 use status::peers::PeerView;
 use status::{LinkStatusView, NodeKind, NodeStatus};
+use topology::text::format_size;
 
 use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use topology::text::truncate;
 
-use crate::truncate_text;
 
 /// A part of a mesh. All nodes use the same name for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -95,8 +95,8 @@ impl Component {
     pub(crate) fn with_truncated_names(&self, max_chars: usize) -> Self {
         Self {
             kind: self.kind,
-            name: truncate_text(&self.name, max_chars),
-            to: self.to.as_ref().map(|name| truncate_text(name, max_chars)),
+            name: truncate(&self.name, max_chars),
+            to: self.to.as_ref().map(|name| truncate(name, max_chars)),
         }
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_count, format_size};
+use forwarder::humanize::{ShellWord, format_count};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
+use topology::text::format_size;
 
 use super::{Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};
 use crate::forecast::ORDINARY_OUTAGE;

@@ -6,10 +6,11 @@ use std::time::Duration;
 use forwarder::{LinkState, WallTime};
 use line::InputKind;
 use serde::Serialize;
+use topology::text::truncate;
 
 use crate::next_hop::NextHopKind;
 use crate::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
-use crate::{LinkStatusView, NodeKind, NodeStatus, network, truncate_text};
+use crate::{LinkStatusView, NodeKind, NodeStatus, network};
 
 /// A database restart takes less time than this.
 const DATABASE_OUTAGE_THRESHOLD: Duration = Duration::from_secs(60);
@@ -116,8 +117,8 @@ impl SurveyedNodeStats {
         };
 
         Self {
-            version: Some(truncate_text(&status.version, MAX_NAME_CHARS)),
-            topology: topology.map(|topology| truncate_text(&topology.fingerprint, MAX_NAME_CHARS)),
+            version: Some(truncate(&status.version, MAX_NAME_CHARS)),
+            topology: topology.map(|topology| truncate(&topology.fingerprint, MAX_NAME_CHARS)),
             topology_age_seconds: topology.map_or(0, |topology| age_seconds(topology.loaded_ms)),
             unreachable_databases: unreachable_databases(status),
             waiting_metrics: backlog_metrics,
@@ -155,7 +156,7 @@ fn bounded_edges(status: &NodeStatus) -> Vec<Edge> {
         .collect();
     for edge in &mut edges {
         edge.remote = edge.remote.with_truncated_names(MAX_TEXT_CHARS);
-        edge.link = edge.link.as_ref().map(|name| truncate_text(name, MAX_NAME_CHARS));
+        edge.link = edge.link.as_ref().map(|name| truncate(name, MAX_NAME_CHARS));
     }
     edges
 }
@@ -190,8 +191,8 @@ fn top_producers(status: &NodeStatus) -> Vec<ProducerSummary> {
         .take(MAX_PRODUCERS)
         .map(|producer| ProducerSummary {
             node: status.name.clone(),
-            client: truncate_text(&producer.client, MAX_NAME_CHARS),
-            input: truncate_text(&producer.input, MAX_NAME_CHARS),
+            client: truncate(&producer.client, MAX_NAME_CHARS),
+            input: truncate(&producer.input, MAX_NAME_CHARS),
             metrics_per_second: producer.metrics_per_second,
         })
         .collect()
@@ -206,11 +207,11 @@ impl MeshLinkSummary {
             .find(|next_hop| matches!(next_hop.kind, NextHopKind::Agent | NextHopKind::Broker));
 
         Self {
-            name: truncate_text(&link.name, MAX_NAME_CHARS),
+            name: truncate(&link.name, MAX_NAME_CHARS),
             state: link.state,
             state_seconds: status.now_ms.since(link.since_ms).as_secs(),
             node: node
-                .map(|node| truncate_text(&node.name, MAX_NAME_CHARS))
+                .map(|node| truncate(&node.name, MAX_NAME_CHARS))
                 .unwrap_or_default(),
             database: link.next_hops.iter().find_map(|next_hop| match next_hop.kind {
                 NextHopKind::Graphite => Some("Graphite"),
@@ -262,5 +263,5 @@ fn database_name(link: &LinkStatusView) -> Option<String> {
         .database
         .clone()
         .unwrap_or_else(|| next_hop.addresses.join(", "));
-    Some(truncate_text(&name, MAX_TEXT_CHARS))
+    Some(truncate(&name, MAX_TEXT_CHARS))
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use forwarder::WallTime;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use topology::text::truncate;
 use topology::model::{MeshRoster, RosterMember};
 
 use super::fetch::{NodeQueryError, NodeQueryErrorKind};
@@ -15,7 +16,7 @@ use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::estimates::SpoolEstimate;
 use crate::health::PeerHealthReport;
 use crate::sites::WatermarkView;
-use crate::{NodeStatus, truncate_text};
+use crate::{NodeStatus};
 
 /// Each broker query uses one connection at a time.
 const MAX_CONCURRENT_BROKER_QUERIES: usize = 8;
@@ -229,7 +230,7 @@ fn record_node_response(
     if let Some(node) = nodes.get_mut(name) {
         node.response = match response {
             Ok(status) => Ok(SurveyedNodeSummary::from_status(status)),
-            Err(error) => Err(NodeQueryError::new(error.kind, truncate_text(&error.text, MAX_REASON_CHARS))),
+            Err(error) => Err(NodeQueryError::new(error.kind, truncate(&error.text, MAX_REASON_CHARS))),
         };
     }
 
@@ -287,7 +288,7 @@ fn record_writer_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name
         let waits_for = watermark
             .waits_for
             .as_ref()
-            .map(|reason| truncate_text(reason, MAX_REASON_CHARS));
+            .map(|reason| truncate(reason, MAX_REASON_CHARS));
         let until_ms = watermark
             .until_ms
             .filter(|until| (WallTime::EPOCH..=status.now_ms).contains(until));

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use topology::model::ResultTimestamp;
 use topology::names::escape_for_message;
+use topology::text::quote_yaml;
 
 use super::sections::IniSection;
 use crate::aggregate::{AggregatorKind, BucketTiming, InputHandling, RelayAggregate, ResultRoute};
@@ -12,7 +13,7 @@ use crate::condition::{NameCondition, NameConditionPattern, format_regex_pattern
 use crate::expression::{RegexDialect, TranslatedRegex};
 use crate::name_template::NameTemplate;
 use crate::relay::ParsedRelayConfig;
-use crate::{RelayConfigLocation, RelayConversionDraft, quote_yaml};
+use crate::{RelayConfigLocation, RelayConversionDraft};
 
 /// The default of `MAX_AGGREGATION_INTERVALS`.
 const DEFAULT_KEPT_INTERVALS: u64 = 5;

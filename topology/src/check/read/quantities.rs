@@ -73,12 +73,7 @@ pub(crate) fn parse_size_in_spool_range(text: &str) -> ConfigParseResult<u64> {
     }
 }
 
-/// Formats a size in topology syntax, using the largest unit that divides it evenly.
-pub(crate) fn format_size(bytes: u64) -> String {
-    format_in_largest_unit(bytes, &SIZE_UNITS)
-}
-
-/// Formats a duration in whole seconds, like [`format_size`].
+/// Formats a duration in whole seconds, in topology syntax.
 pub(crate) fn format_duration(time: Duration) -> String {
     format_in_largest_unit(time.as_secs(), &DURATION_UNITS)
 }

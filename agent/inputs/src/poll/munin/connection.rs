@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use topology::model::Endpoint;
 use topology::redact::QuotedUntrustedText;
+use topology::text::truncate;
 
 /// The timeout for the greeting. The node may do a reverse DNS lookup first.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(15);
@@ -158,5 +159,5 @@ impl MuninConnection {
 
 fn not_munin_error(line: &str) -> MuninQueryError {
     const MAX_QUOTED_CHARS: usize = 60;
-    MuninQueryError::NotMunin(line.chars().take(MAX_QUOTED_CHARS).collect())
+    MuninQueryError::NotMunin(truncate(line, MAX_QUOTED_CHARS))
 }

@@ -1,13 +1,13 @@
 //! Draws the mesh: its links, a table of its nodes, the backlog of us-east, and the log.
 
 use forwarder::humanize::{format_count, format_thousands};
+use topology::text::format_size;
 
 use super::view::DemoScreenState;
 use crate::cli::status::screen::{DEFAULT_TERMINAL_SIZE, TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::wrap::wrap_text;
 use crate::demo::link::ONE_WAY_LATENCY;
 use crate::demo::poller::{DemoNodeSnapshot, DemoSnapshot};
-use crate::demo::size::format_size;
 
 /// Height of the backlog graph, in rows.
 const GRAPH_ROWS: usize = 3;

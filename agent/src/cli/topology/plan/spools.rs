@@ -4,9 +4,10 @@ use std::collections::HashMap;
 
 use ::topology::model::{Agent, BacklogId, Mesh, OverflowPolicy};
 use ::topology::plan::{SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
+use ::topology::text::format_size;
 use anyhow::Result;
 use forwarder::WallTime;
-use forwarder::humanize::{format_size, format_thousands};
+use forwarder::humanize::format_thousands;
 use spool::{
     BatchSelection, BatchTotals, ReadOnlySpool, ReplaySelection, SpoolChange, SpoolChangeAction, SpoolLimits,
     SpoolLinkReport, SpoolOpenError, SpoolUsage,

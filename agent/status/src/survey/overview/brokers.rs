@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
+use topology::text::truncate;
 use topology::model::{BrokerToSurvey, RosterMember};
 
 use super::members::{host_label, systemd_unit};
@@ -16,7 +17,7 @@ use crate::problems::{
 use crate::survey::fetch::NodeQueryErrorKind;
 use crate::survey::rabbitmq::{BrokerQueueStats, RabbitMqClusterState};
 use crate::survey::results::SurveyResults;
-use crate::{NodeKind, truncate_text};
+use crate::{NodeKind};
 
 const MAX_HOST_CHARS: usize = 128;
 /// The RabbitMQ alarms that block publishers: the first word of the resource, and the remedy.
@@ -180,7 +181,7 @@ fn broker_problem(
 /// Formats untrusted host names as a list. `None` if there are none.
 fn format_hosts<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
     let names: Vec<_> = names
-        .map(|name| replace_backticks(&truncate_text(name, MAX_HOST_CHARS)))
+        .map(|name| replace_backticks(&truncate(name, MAX_HOST_CHARS)))
         .collect();
     if names.is_empty() {
         None

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 
 use rustix::termios::tcgetwinsize;
+use unicode_width::UnicodeWidthStr;
 
 const CONTINUATION_INDENT: &str = "  ";
 
@@ -70,19 +71,19 @@ impl<W: Write> Drop for WrappingWriter<W> {
 }
 
 fn wrap_line(line: &str, width: usize) -> String {
-    if line.chars().count() <= width || line.starts_with(char::is_whitespace) {
+    if line.width() <= width || line.starts_with(char::is_whitespace) {
         return line.to_owned();
     }
     wrap_text(line, width.saturating_sub(CONTINUATION_INDENT.len())).join(&format!("\n{CONTINUATION_INDENT}"))
 }
 
-/// Wraps `text` at `max_width` characters, but never inside backticks.
+/// Wraps `text` at `max_width` columns, but never inside backticks.
 pub(super) fn wrap_text(text: &str, max_width: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in split_words_outside_backticks(text) {
         match lines.last_mut() {
             Some(line) if line.is_empty() => line.push_str(word),
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= max_width => {
+            Some(line) if line.width() + 1 + word.width() <= max_width => {
                 line.push(' ');
                 line.push_str(word);
             }

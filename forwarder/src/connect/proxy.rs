@@ -12,6 +12,7 @@ mod http_connect;
 mod socks;
 
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -148,16 +149,11 @@ pub(crate) async fn negotiate_tunnel(
     login: Option<&ProxyCredentials<'_>>,
     target: &Endpoint,
 ) -> Result<(), ProxyTunnelLegError> {
-    let mut has_requested_tunnel = false;
+    let has_requested_tunnel = AtomicBool::new(kind == ProxyKind::Http);
     let exchange = async {
-        if kind == ProxyKind::Socks5 {
-            socks::log_in(stream, login).await?;
-        }
-
-        has_requested_tunnel = true;
         match kind {
             ProxyKind::Http => http_connect::request_tunnel(stream, login, target).await,
-            ProxyKind::Socks5 => socks::request_tunnel(stream, target).await,
+            ProxyKind::Socks5 => socks::request_tunnel(stream, login, target, &has_requested_tunnel).await,
         }
     };
     if let Ok(result) = timeout(TUNNEL_TIMEOUT, exchange).await {
@@ -166,7 +162,7 @@ pub(crate) async fn negotiate_tunnel(
 
     // Once the proxy has the request, it may itself be waiting for the target.
     let cause = format!("the proxy did not respond within {}", RoundedDuration(TUNNEL_TIMEOUT));
-    if has_requested_tunnel {
+    if has_requested_tunnel.into_inner() {
         Err(ProxyTunnelLegError::FromProxy(format!(
             "{cause}; {}; if that works, the proxy is hung",
             unreachable_target_remedy(target)

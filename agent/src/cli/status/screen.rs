@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal};
 
 use clap::builder::styling::{AnsiColor, Style};
 use rustix::termios::tcgetwinsize;
+use unicode_width::UnicodeWidthStr;
 
 use crate::cli::wrap::wrap_text;
 pub(in crate::cli) use table::TableCell;
@@ -242,7 +243,7 @@ impl TerminalCapabilities {
 
 /// The width of a line, not counting its colour codes.
 fn visible_width(line: &str) -> usize {
-    let mut width = line.chars().count();
+    let mut width = line.width();
     for (code_start, _) in line.match_indices('\x1b') {
         // A colour code ends with `m`.
         if let Some(end_offset) = line[code_start..].find('m') {

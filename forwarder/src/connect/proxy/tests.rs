@@ -122,7 +122,7 @@ fn an_unusual_response_gets_its_remedy() {
         ),
         (ProxyKind::Socks5, b"HTTP/1.1 400", "is not SOCKS5; check the scheme"),
         (ProxyKind::Socks5, b"\x05\xff", "does not accept password authentication"),
-        (ProxyKind::Socks5, b"\x05\x00\x05\x63", "SOCKS code 99 (unknown)"),
+        (ProxyKind::Socks5, b"\x05\x00\x05\x63\x00\x01", "returned an unknown error"),
     ] {
         let failure = handshake_error_text(kind, response);
         assert!(failure.contains(expected), "{failure}");

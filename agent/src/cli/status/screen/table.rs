@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use unicode_width::UnicodeWidthStr;
+
 use super::{TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 use crate::cli::wrap::wrap_text;
@@ -41,7 +43,7 @@ impl TableCell {
     }
 
     fn width(&self) -> usize {
-        self.text.chars().count()
+        self.text.width()
     }
 }
 
@@ -176,6 +178,13 @@ mod tests {
                                     nobody knows why
         archive          0      2h
         ");
+    }
+
+    #[test]
+    fn wide_characters_keep_the_columns_aligned() {
+        let rows = ["東京", "paris"].map(|name| vec![TableCell::text(name), TableCell::number("1")]);
+        let table = TerminalCapabilities::default().format_table(&["SITE", "N"], &rows);
+        assert_eq!(table, "SITE   N\n東京   1\nparis  1\n");
     }
 
     #[test]

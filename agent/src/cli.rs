@@ -15,6 +15,8 @@ mod escape;
 mod help;
 mod local_node;
 mod log;
+#[cfg(all(test, feature = "demo"))]
+mod man_page;
 mod node;
 mod outages;
 mod passcode;
@@ -93,6 +95,10 @@ enum CliCommand {
     #[command(subcommand)]
     Spool(spool::SpoolSubcommand),
     /// Stop accepting metrics, deliver the backlog, and report when it is safe to shut down
+    #[command(after_help = "\
+The drain persists across restarts until it is cancelled. With end-to-end
+acknowledgements, the command also waits for the consumers, and exits with 1
+if they acknowledge nothing for a minute.")]
     Drain(admin::DrainArguments),
     /// Pause a link of the local agent, and queue its metrics in the spool
     Pause(admin::PauseResumeArguments),
@@ -109,10 +115,14 @@ enum CliCommand {
     /// Write a bundle for a bug report, without secrets and metric values
     Support(support::SupportBundleArguments),
     /// Find missing batches by comparing each agent with its next hop
+    #[command(after_help = "Exits with 1 if any batch is unaccounted for.")]
     Audit(audit::AuditArguments),
     /// Run a Graphite receiver that prints incoming metrics, for testing
     Sink(sink::TestSinkArguments),
     /// Hash a passcode from a prompt or standard input, for the topology
+    #[command(after_help = "\
+A passcode needs at least 8 characters and no control characters. Put the hash
+in `passcode_hash`, or on the first line of a `passcode_hash_file`.")]
     Passcode,
     /// Print a shell completion script (the package already installs these)
     #[command(hide = true)]

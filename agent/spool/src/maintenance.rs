@@ -25,10 +25,10 @@ use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
 use crate::sqlite::{self, BUSY_TIMEOUT, PAGE_BYTES, RETAINED_FREE_PAGES, checkpoint};
 use crate::tables::held::{self, BatchHeldForReplay};
+use crate::tables::links;
 use crate::tables::rejections::RejectionSummaryCache;
 use crate::tables::salvage::progress::SalvageTotals;
 use crate::tables::tally::{self, TallyAccount};
-use crate::tables::{links, set_aside};
 use crate::transaction::OutcomeAwaitingSalvage;
 use crate::{Spool, SpoolError, SpoolOpenError};
 

@@ -131,7 +131,6 @@ pub struct NodeIdentity {
     /// Its systemd unit.
     #[serde(skip)]
     pub systemd_unit: String,
-    #[serde(skip)]
 }
 
 /// An error while generating a response.

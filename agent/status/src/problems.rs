@@ -36,7 +36,7 @@ use forwarder::humanize::format_thousands;
 use forwarder::{RoundedDuration, WallTime};
 use topology::text::truncate;
 
-use crate::{NodeStatus};
+use crate::NodeStatus;
 
 pub use super::problem::{Component, ProblemKind, ProblemSubject, Severity, StatusProblem};
 pub(crate) use super::problem::{ComponentKind, ProblemImpactTiming};

@@ -29,6 +29,7 @@ use std::{fmt, io};
 
 use topology::Topology;
 use topology::model::Agent;
+use topology::text::is_invisible;
 use topology::text::quote_yaml;
 
 use relay::ParsedRelayConfig;

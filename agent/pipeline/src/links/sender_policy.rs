@@ -42,7 +42,7 @@ impl SenderPolicy for BrokerSenderPolicy {
 
     fn report_violation(&self, violation: SenderViolation<'_>) -> Option<DeadLetterWrite> {
         let SenderViolation { kind, login, lines, will_be_resent } = violation;
-        let login = truncate(login.unwrap_or_default());
+        let login = truncate(login.unwrap_or_default(), MAX_NAME_CHARS);
         let (reason, description) = match kind {
             SenderViolationKind::WrongLogin(agent) => (
                 SenderRejectionReason::WrongLogin,

@@ -7,7 +7,6 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::file::DATABASE_FILE;
 use crate::sqlite::{PAGE_BYTES, PAGE_LEN};
 use crate::{SpoolOpenError, tables::schema};
 

@@ -21,7 +21,6 @@ use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::backlog_sample::SampledBatch;
 use crate::tables::held::ReplayCopy;
-use crate::tables::links;
 use crate::transaction::ReplaySeqAllocator;
 use crate::{Spool, SpoolError, SpoolLink};
 

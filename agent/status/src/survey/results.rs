@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use forwarder::WallTime;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use topology::text::truncate;
 use topology::model::{MeshRoster, RosterMember};
+use topology::text::truncate;
 
 use super::fetch::{NodeQueryError, NodeQueryErrorKind};
 use super::mesh_client::{MeshStatusClient, loopback_only_error};
 use super::node_summary::SurveyedNodeSummary;
 use super::rabbitmq::{self, RabbitMqClusterState};
+use crate::NodeStatus;
 use crate::estimates::SpoolEstimate;
 use crate::health::PeerHealthReport;
 use crate::sites::WatermarkView;
-use crate::{NodeStatus};
 
 /// Each broker query uses one connection at a time.
 const MAX_CONCURRENT_BROKER_QUERIES: usize = 8;

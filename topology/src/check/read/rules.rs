@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::labels::{check_label_name, check_label_value, is_portable_label_name, read_label_name};
+use super::labels::{check_label_value, is_portable_label_name, read_label_name};
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{
     ConfigCheckResult, ConfigParseResult, ConfigValue, collect_all_results, invalid_text_error,

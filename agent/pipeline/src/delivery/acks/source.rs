@@ -64,11 +64,9 @@ impl EndToEndAckLink {
         // Only what is known about the readers carries over from the previous run.
         self.with_state(|state| {
             let readers = std::mem::take(&mut state.readers);
-            let columnar_support = std::mem::take(&mut state.columnar_support);
             let negotiation = state.negotiation.take().unwrap_or_else(ModeNegotiation::new);
             *state = LinkAckState {
                 readers,
-                columnar_support,
                 negotiation: self.settings.negotiates_acks.then_some(negotiation),
                 run: Some(run),
                 pacer: self.pacer.clone(),

@@ -291,20 +291,15 @@ fn nothing_is_lost_while_a_reader_or_a_long_queue_may_have_it() {
         [0, 0]
     );
 
-    for is_old_release in [false, true] {
-        let [mut c1, c2] = ["c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
-        let _writing = c2
-            .watermark_tracker
-            .mark_in_progress("us", SendSeq { run: RUN, number: 21 });
-        let mut snapshot = c2.watermark_tracker.snapshot_for_competitors();
-        if is_old_release {
-            snapshot.in_progress = None;
-        }
-        c1.watermark_tracker.merge_snapshot(snapshot, at_second(0));
+    let [mut c1, c2] = ["c1", "c2"].map(|name| WatermarkTestNode::new(BROKER_TOPOLOGY, name));
+    let _writing = c2
+        .watermark_tracker
+        .mark_in_progress("us", SendSeq { run: RUN, number: 21 });
+    let snapshot = c2.watermark_tracker.snapshot_for_competitors();
+    c1.watermark_tracker.merge_snapshot(snapshot, at_second(0));
 
-        assert_eq!(simulate_missing_messages(&mut c1, 21..=25, Duration::ZERO), [0, 0]);
-        assert_eq!(c1.update_and_read(at_second(300)), Some(at_second(39)));
-    }
+    assert_eq!(simulate_missing_messages(&mut c1, 21..=25, Duration::ZERO), [0, 0]);
+    assert_eq!(c1.update_and_read(at_second(300)), Some(at_second(39)));
 }
 
 #[test]

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
-use topology::text::truncate;
 use topology::model::{BrokerToSurvey, RosterMember};
+use topology::text::truncate;
 
 use super::members::{host_label, systemd_unit};
 use super::{
     HealthLevel, MAX_LISTED_NAMES, MeshNodeState, MeshNodeView, MeshProblem, ProblemScope, format_name_list,
 };
+use crate::NodeKind;
 use crate::problems::{
     Component, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks,
 };
 use crate::survey::fetch::NodeQueryErrorKind;
 use crate::survey::rabbitmq::{BrokerQueueStats, RabbitMqClusterState};
 use crate::survey::results::SurveyResults;
-use crate::{NodeKind};
 
 const MAX_HOST_CHARS: usize = 128;
 /// The RabbitMQ alarms that block publishers: the first word of the resource, and the remedy.

@@ -3,6 +3,7 @@
 
 mod links;
 mod mesh;
+mod messages;
 mod names;
 mod rejections;
 mod spools;

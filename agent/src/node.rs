@@ -9,6 +9,9 @@
 //! systemd restarts it.
 
 pub(crate) mod admin;
+pub(crate) mod auth;
+mod competitor_query;
+mod context;
 pub(crate) mod control;
 pub(crate) mod environment;
 mod heap;
@@ -47,10 +50,11 @@ use tokio_util::sync::CancellationToken;
 use topology::Mesh;
 
 use self::admin::AdminStateStore;
+use self::auth::ListenerAuth;
+use self::context::NodeContext;
 use self::control::ControlSocketContext;
 use self::environment::NodeEnvironment;
-use self::jobs::NodeContext;
-use self::listeners::{BoundSockets, ListenerAuth, NodeServers};
+use self::listeners::{BoundSockets, NodeServers};
 use self::reload::TopologyReloader;
 use self::running::RunningNode;
 use self::setup::NodeSetup;

@@ -4,6 +4,7 @@
 mod compression;
 pub mod crc;
 mod lease;
+mod sender_pace;
 
 use std::fmt;
 use std::io;
@@ -13,7 +14,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::clock::TimeRange;
-use crate::pace::SenderPace;
 use crate::remote_write::{self, LineConversionOmissions, MalformedProtobufError, RemoteWriteChunk};
 
 pub use crate::sizes::{
@@ -21,6 +21,7 @@ pub use crate::sizes::{
 };
 pub use compression::{ZstdFrameTrust, append_decompressed, compress_content, compress_to_frame};
 pub use lease::{Lease, LeaseKey, LeaseOwner, Receipt, SendSeq};
+pub use sender_pace::SenderPace;
 
 /// The fixed overhead in a batch's weight. It approximates the batch's bookkeeping memory or frame headers.
 pub const BATCH_OVERHEAD_BYTES: usize = 512;

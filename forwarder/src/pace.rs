@@ -33,11 +33,10 @@ pub use self::bandwidth::BandwidthBudget;
 use self::intermittent::IntermittentLinkDetector;
 use self::limiter::{RateLimit, RateLimiter};
 pub(crate) use self::reader::PacedMessage;
-pub use self::senders::SenderPace;
 use self::senders::SenderPaces;
 pub use self::status::{CatchUpLimit, CatchUpStatus};
 use self::usual::UsualTraffic;
-use crate::batch::Lane;
+use crate::batch::{Lane, SenderPace};
 
 /// The bucket holds at least this much of its rate, which covers a pause and a spool that runs once per second.
 const MIN_DEPTH_SECONDS: f64 = 2.0;

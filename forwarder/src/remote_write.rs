@@ -293,7 +293,7 @@ pub(crate) fn chunk_to_line_batch(
     chunk: &[u8],
 ) -> Result<(Vec<u8>, LineConversionOmissions), MalformedProtobufError> {
     let (lines, omissions) = chunk_to_lines(chunk)?;
-    if lines.len() > crate::batch::MAX_BATCH_RAW_BYTES {
+    if lines.len() > crate::sizes::MAX_BATCH_RAW_BYTES {
         return convert_chunk(chunk, false);
     }
     Ok((lines, omissions))

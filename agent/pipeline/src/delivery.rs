@@ -38,7 +38,7 @@ pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeri
 pub use self::carbon_cache::{CarbonCacheFollower, ShortReplayWindow};
 pub use self::read_only::ReadOnlyDelivery;
 pub use self::reader::written::WrittenBatchIdCache;
-pub use self::replay::handover::{SuspendedWatch, WatchedServer};
+pub use self::replay::contact::{SuspendedWatch, WatchedServer};
 pub use self::replay::hold_expiry::HoldExpiryGuard;
 pub use self::replay::plan::{NodeReplaySettings, OWN_COPIES_BACKLOG};
 pub use self::replay::state::{

@@ -28,9 +28,9 @@ use topology::model::{Link, reply_queue_name};
 
 use self::polls::SharedPollerResources;
 use crate::node::admin::{AdminStateStore, run_unless_paused};
+use crate::node::context::NodeContext;
 use crate::node::environment::NodeEnvironment;
 use crate::node::job_spec::NodeJobSpec;
-use crate::node::listeners::ListenerAuth;
 use crate::node::setup::NodeSetup;
 use crate::node::task_group::TaskGroup;
 
@@ -39,20 +39,6 @@ use crate::node::task_group::TaskGroup;
 const LAST_ACKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a reload checks whether the last acknowledgements have arrived.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The node components that all jobs share.
-#[derive(Clone)]
-pub(crate) struct NodeContext {
-    pub(crate) clock: Clock,
-    pub(crate) metrics: Arc<NodeMetrics>,
-    /// Uses the backlog indexes of the current setup.
-    pub(crate) spool: SpoolHandle,
-    pub(crate) intake: Intake,
-    pub(crate) peers: PeerTracker,
-    pub(crate) delivery: DeliveryTrackers,
-    pub(super) auth: ListenerAuth,
-    pub(super) admin_state: AdminStateStore,
-}
 
 /// The running jobs.
 pub(super) struct NodeJobRunner {

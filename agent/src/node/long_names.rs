@@ -8,7 +8,7 @@ use status::NodeStatus;
 use status::carbon::long_names::LongNameReport;
 use tokio::sync::watch;
 
-use super::watermark_updater::CompetitorQueryConfig;
+use super::competitor_query::CompetitorQueryConfig;
 
 pub(super) async fn find_long_names(
     intake: &Intake,

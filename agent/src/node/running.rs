@@ -22,14 +22,16 @@ use tokio_util::sync::CancellationToken;
 use topology::text::format_size;
 
 use super::admin::AdminStateStore;
+use super::auth::ListenerAuth;
+use super::competitor_query::CompetitorQueryConfig;
+use super::context::NodeContext;
 use super::environment::NodeEnvironment;
-use super::jobs::{NodeContext, NodeJobRunner};
-use super::listeners::{ListenerAuth, ListenerBackends, NodeServers};
+use super::jobs::NodeJobRunner;
+use super::listeners::{ListenerBackends, NodeServers};
 use super::reload::ReloadOutcome;
 use super::setup::NodeSetup;
 use super::task_group::{self, TaskGroup};
 use super::watermark_file::WatermarkFile;
-use super::watermark_updater::CompetitorQueryConfig;
 use super::{heartbeat, maintenance};
 
 /// The retry interval for a reload while the disk is full.

@@ -21,8 +21,8 @@ use topology::model::{
 };
 use topology::{Mesh, UnknownNodeError};
 
+use crate::node::competitor_query::CompetitorQueryConfig;
 use crate::node::job_spec::{NodeJobSpec, agent_jobs};
-use crate::node::watermark_updater::CompetitorQueryConfig;
 
 /// A node as its topology describes it.
 #[derive(Debug, Clone)]

@@ -25,8 +25,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-pub(super) use self::competitors::CompetitorQueryConfig;
-use super::jobs::NodeContext;
+use super::competitor_query::CompetitorQueryConfig;
+use super::context::NodeContext;
 use super::watermark_file::WatermarkFile;
 
 /// The save interval. A crash sets the watermarks back by up to this much, until new watermarks arrive.

@@ -101,25 +101,17 @@ pub fn format_loss_start(loss: &LossEntry) -> String {
 
 /// Formats a time range in UTC, omitting the date if it is `today`.
 pub fn format_time_range(first: WallTime, last: WallTime, today: &str) -> String {
-    let first = format_date_time(first);
-    let last = format_date_time(last);
-    let (first_date, first_time) = first.split_at(DATE_BYTES);
-    let (last_date, last_time) = last.split_at(DATE_BYTES);
-
-    let start = if first_date == today {
-        first_time.trim_start()
-    } else {
-        &first
+    let format_after = |time: WallTime, known_date: &str| {
+        let format = if format_date(time) == known_date { "%R" } else { "%F %R" };
+        to_timestamp(time).strftime(format).to_string()
     };
-    if first == last {
-        return start.to_owned();
+
+    let start = format_after(first, today);
+    if format_date_time(first) == format_date_time(last) {
+        return start;
     }
 
-    let end = if last_date == first_date {
-        last_time.trim_start()
-    } else {
-        &last
-    };
+    let end = format_after(last, &format_date(first));
     format!("{start} to {end}")
 }
 

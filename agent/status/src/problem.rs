@@ -4,6 +4,7 @@ mod component;
 mod kind;
 
 use std::fmt;
+use std::time::Duration;
 
 use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,11 @@ use crate::as_word;
 pub use component::Component;
 pub(crate) use component::ComponentKind;
 pub use kind::ProblemKind;
+
+/// A shorter failure may be a simple reconnect. It needs no action, and is no outage.
+pub(crate) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// An outage of this length is critical. A backlog has as long to start shrinking.
+pub(crate) const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
 
 /// A condition that an operator should know about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +52,15 @@ pub struct StatusProblem {
     #[serde(default)]
     #[serde(rename = "tense")]
     pub(crate) phase: ProblemImpactTiming,
+}
+
+/// The severity of an outage that has lasted for `duration`.
+pub(crate) fn outage_severity(duration: Duration) -> Severity {
+    if duration >= CRITICAL_OUTAGE_THRESHOLD {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    }
 }
 
 /// Where a problem was observed.

@@ -38,15 +38,15 @@ use topology::text::truncate;
 
 use crate::NodeStatus;
 
+pub(crate) use super::problem::{
+    CRITICAL_OUTAGE_THRESHOLD, ComponentKind, ProblemImpactTiming, RECONNECT_GRACE_PERIOD,
+};
 pub use super::problem::{Component, ProblemKind, ProblemSubject, Severity, StatusProblem};
-pub(crate) use super::problem::{ComponentKind, ProblemImpactTiming};
 pub(crate) use causes::attribute;
 pub(crate) use finding::{Finding, group_late_sites};
 pub(crate) use graph::{DeliveryGraph, Edge};
 pub(crate) use link_advisor::find_failed_endpoint;
-pub(crate) use links::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
-pub(crate) use node::diagnose_release;
-pub(crate) use node::local_clock_problem;
+pub(crate) use node::{diagnose_release, local_clock_problem};
 pub(crate) use suspects::set_suspected_component;
 
 /// Clients, users or nodes with the same error are grouped into one problem, which names at most this many.

@@ -23,7 +23,7 @@ pub use self::gaps::DeliveryGap;
 use self::gaps::{DeliveryGapHistory, LocalSiteWatermark};
 use self::progress::{OriginDatabaseKey, SiteObservation, SiteProgressTracker};
 pub(crate) use self::progress::{ReplayActivity, STALL_TIMEOUT};
-pub(crate) use self::rating::{BEHIND_THRESHOLD, WriterEvidence};
+pub(crate) use self::rating::WriterEvidence;
 use self::rating::{SiteEvidence, rate_site};
 pub use self::rating::{SiteWatermarkStatus, WatermarkView, WriterDelay};
 use crate::silence::LocalOutages;

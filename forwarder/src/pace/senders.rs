@@ -8,53 +8,15 @@
 //! that went to competing consumers. All consumers thus share one pace without any coordination.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::usual::WINDOW;
-use crate::batch::Lane;
+use crate::batch::{Lane, SenderPace};
 
 /// Bounds the table, because the names come from other nodes.
 const MAX_SENDERS: usize = 10_000;
-
-/// The pace of the link that has sent a message.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SenderPace {
-    /// Tells the links of one sender apart.
-    pub(super) link: u16,
-    /// The usual lines per second.
-    pub(super) usual_rate: u32,
-    /// The additional lines per second of a catch-up. 0 if the sender leaves the pace of its backlog to the reader.
-    pub(super) extra_rate: u32,
-    pub(super) depth: u32,
-    /// The tokens that the message's lane has taken, including this message. The counter wraps around.
-    pub(super) tokens: u32,
-    /// Whether the message is part of a catch-up. On a link that preserves order, its lane does not show that.
-    pub(crate) is_delayed: bool,
-}
-
-impl SenderPace {
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let mut numbers = text.split(':').map(|number| number.parse::<u32>().ok());
-        Some(Self {
-            link: numbers.next()??.try_into().ok()?,
-            usual_rate: numbers.next()??,
-            extra_rate: numbers.next()??,
-            depth: numbers.next()??,
-            tokens: numbers.next()??,
-            is_delayed: numbers.next()?? == 1,
-        })
-    }
-}
-
-impl fmt::Display for SenderPace {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { link, usual_rate, extra_rate, depth, tokens, is_delayed } = *self;
-        write!(f, "{link}:{usual_rate}:{extra_rate}:{depth}:{tokens}:{}", u8::from(is_delayed))
-    }
-}
 
 /// The links from which a reader has had messages lately.
 #[derive(Debug, Default)]

@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use super::parts::{self, BatchPartHeaderEntry};
 use super::*;
+use crate::batch::SenderPace;
 use crate::batch::{
     BatchPart, Epoch, MAX_BATCH_PARTS, MAX_COLUMNAR_RAW_BYTES, ZstdFrameTrust, count_metrics,
 };
-use crate::pace::SenderPace;
 
 /// Maximum length of a name.
 const MAX_NAME_BYTES: usize = 255;

@@ -147,7 +147,7 @@ fn distinguishing_attribute(first: &ResourceAttributes, second: &ResourceAttribu
         .chain(second.keys())
         .filter(|&key| first.get(key) != second.get(key));
     let best_key = differing_keys.min_by_key(|key| attribute_suggestion_rank(key))?;
-    Some(truncate(&best_key, MAX_SUGGESTION_CHARS))
+    Some(truncate(best_key, MAX_SUGGESTION_CHARS))
 }
 
 /// Ranks the preferred attributes first, then other names, and then the rest.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::pace::{CacheFeedback, CatchUpPacer};
-use forwarder::{Clock, TimeRange, WallTime};
+use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -27,7 +27,7 @@ use topology::model::GraphiteWebSettings;
 use self::controller::{CacheBudget, CacheTargets, LinkRate};
 use self::render_api::RenderApi;
 use self::reports::{InstanceReports, LATE_REPORT_INTERVALS};
-use super::replay::ReplayManager;
+use super::replay::{CacheOverflow, ReplayManager};
 
 const QUERY_HOURS: u32 = 1;
 /// The reports of a catch-up stay in the responses for this long. Reports that are older than this are unknown.
@@ -40,24 +40,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Without a catch-up, the polls are this many times rarer.
 const IDLE_POLL_FACTOR: u32 = 3;
-
-/// A period in which a carbon instance has dropped metrics because its cache was full.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CacheOverflow {
-    pub(crate) instance: String,
-    /// The timestamp of the last report that shows it.
-    pub(crate) last_report: i64,
-    /// On this node's clock. Its end can be in the future, because carbon's current interval counts in full.
-    pub(crate) range: TimeRange,
-}
-
-impl CacheOverflow {
-    fn merge(&mut self, other: &Self) {
-        self.last_report = self.last_report.max(other.last_report);
-        self.range.first = self.range.first.min(other.range.first);
-        self.range.last = self.range.last.max(other.range.last);
-    }
-}
 
 /// A `replay_window` that is shorter than the time for which a point can wait in carbon's cache, in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

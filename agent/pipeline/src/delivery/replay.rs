@@ -17,13 +17,14 @@
 //! The source's spool orders and paces it.
 
 mod clock_steps;
-mod contact;
+pub(crate) mod contact;
 mod coordinator;
 mod evidence;
-pub(crate) mod handover;
+mod handover;
 pub(crate) mod hold_expiry;
 mod jobs;
 pub(crate) mod message;
+mod overflow;
 pub(crate) mod plan;
 pub(crate) mod state;
 
@@ -43,9 +44,9 @@ pub use self::contact::LinkContactObserver;
 use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayRequest, ReportedReplayProgress};
+pub(crate) use self::overflow::CacheOverflow;
 use self::plan::NodeReplaySettings;
 use self::state::DatabaseRecoveryHistory;
-use crate::delivery::carbon_cache::CacheOverflow;
 use crate::delivery::watermark::WatermarkMessage;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);

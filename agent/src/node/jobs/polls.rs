@@ -11,7 +11,8 @@ use inputs::poll::{self, PollIngestContext, Pollable, TargetPoller};
 use line::{InputKind, LineSenderIdentity};
 use topology::model::{PollSettings, PollTarget};
 
-use super::{JobStartContext, NodeContext};
+use super::JobStartContext;
+use crate::node::context::NodeContext;
 use crate::node::task_group::TaskGroup;
 
 /// The state that all polls share.

@@ -16,37 +16,14 @@ use tokio::time::sleep;
 use topology::model::TlsClientSettings;
 
 use super::WatermarkUpdater;
+use crate::node::competitor_query::CompetitorQueryConfig;
 
-/// Maximum number of competing consumers that are queried at the same time.
-const MAX_CONCURRENT_QUERIES: usize = 8;
 /// The minimum interval between the queries that departing consumers trigger.
 const MIN_DEPARTURE_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The endpoint at which a consumer serves its watermarks and records.
 const SNAPSHOT_ENDPOINT: &str = "marks.json";
 /// This form also makes the consumer fetch this node's records before it responds.
 const DEPARTURE_ENDPOINT: &str = "marks.json?leaving";
-
-/// The settings for querying competing consumers.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct CompetitorQueryConfig {
-    /// See [`topology::model::RosterMember::machine_name`].
-    pub(crate) machine: Option<String>,
-    pub(crate) tls: TlsClientSettings,
-}
-
-impl CompetitorQueryConfig {
-    /// Creates a client for the competing consumers in `plan`.
-    pub(crate) fn create_client(&self, plan: &WatermarkPlan) -> MeshStatusClient {
-        let Self { machine, tls } = self.clone();
-        let WatermarkPlan { mesh, competitors, .. } = plan;
-        let location = SurveyVantagePoint::Node { machine, has_certificate: tls.identity.is_some() };
-        let fetcher = NodeHttpFetcher::new(STATUS_TIMEOUTS, LazyTlsCredentials::new(tls))
-            .with_large_response_limits(1, MAX_RESPONSE_BYTES);
-        MeshStatusClient::new(mesh, location, fetcher)
-            .with_fd_budget(usize::MAX, competitors)
-            .with_max_concurrency(MAX_CONCURRENT_QUERIES)
-    }
-}
 
 impl WatermarkUpdater {
     /// Queries the competing consumers if this node needs their records or watermarks.

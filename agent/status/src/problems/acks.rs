@@ -9,11 +9,11 @@ use spool::{LinkMode, SpoolLinkReport};
 
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
-use super::links::outage_severity;
 use super::{
     Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age,
     format_metric_count, format_name_list, replace_backticks,
 };
+use crate::problem::outage_severity;
 use crate::{LinkStatusView, NodeStatus};
 
 /// How long a resend is shown.

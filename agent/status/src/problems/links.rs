@@ -16,12 +16,9 @@ use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
 };
+use crate::problem::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD, outage_severity};
 use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, floor_seconds};
 
-/// A shorter failure may be a simple reconnect. It needs no action, and is no outage.
-pub(crate) const RECONNECT_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// An outage of this length is critical. A backlog has as long to start shrinking.
-pub(crate) const CRITICAL_OUTAGE_THRESHOLD: Duration = Duration::from_secs(120);
 /// A replay has at most about this many batches in the backlog at a time.
 const MAX_REPLAY_STEP_BATCHES: i64 = 32;
 
@@ -125,15 +122,6 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
 /// Whether `link` has been up too briefly to have delivered anything but the backlog of its outage.
 pub(super) fn has_just_reconnected(status: &NodeStatus, link: &LinkStatusView) -> bool {
     link.state == LinkState::Up && status.now_ms.since(link.since_ms) < LATE_AGE
-}
-
-/// The severity of an outage that has lasted for `duration`.
-pub(super) fn outage_severity(duration: Duration) -> Severity {
-    if duration >= CRITICAL_OUTAGE_THRESHOLD {
-        Severity::Critical
-    } else {
-        Severity::Warning
-    }
 }
 
 fn failure_kind(link: &LinkStatusView) -> LinkErrorKind {

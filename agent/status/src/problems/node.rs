@@ -5,6 +5,7 @@ use std::time::Duration;
 use forwarder::wire::{UPGRADE_REMEDY, is_unsupported_release};
 use forwarder::{ClockOffset, RoundedDuration};
 
+use super::Component;
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, format_name_list,
     replace_backticks,

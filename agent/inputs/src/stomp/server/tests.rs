@@ -265,7 +265,10 @@ struct RawStompClient {
 impl RawStompClient {
     /// Opens a TCP connection without sending CONNECT.
     async fn connect_tcp(address: SocketAddr) -> Self {
-        let stream = TcpStream::connect(address).await.unwrap();
+        Self::new(TcpStream::connect(address).await.unwrap())
+    }
+
+    fn new(stream: TcpStream) -> Self {
         Self {
             stream,
             received_text: String::new(),

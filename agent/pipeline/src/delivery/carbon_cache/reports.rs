@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
 
-use super::CacheOverflow;
 use super::render_api::RenderApiSeries;
+use crate::delivery::replay::CacheOverflow;
 
 const SIZE: &str = "cache.size";
 /// Only go-carbon reports its limit.

@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 use topology::model::Endpoint;
 
 use super::ReplayManager;
-use super::handover::SuspendedWatch;
 use super::state::ContactBreakCause;
 
 /// A server may pause for this fraction of the window. A longer pause is a break.
@@ -40,6 +39,15 @@ impl WatchedServer {
     pub(super) fn is(&self, link: &str, server: &str) -> bool {
         self.link == link && self.server == server
     }
+}
+
+/// An idle connection to the Graphite process that has received all unsafe deliveries.
+#[derive(Debug)]
+pub struct SuspendedWatch {
+    /// The watched server.
+    pub server: WatchedServer,
+    /// The connection.
+    pub socket: OwnedFd,
 }
 
 #[derive(Debug)]

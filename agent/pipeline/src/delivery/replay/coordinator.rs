@@ -12,12 +12,12 @@ use tokio::time::Instant;
 
 use super::contact::WatchedServer;
 use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
+use super::overflow::CacheOverflow;
 use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
     AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
     ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
-use crate::delivery::carbon_cache::CacheOverflow;
 use crate::delivery::watermark::WatermarkMessage;
 
 /// The range that is listed as unverified if automatic replays are off.

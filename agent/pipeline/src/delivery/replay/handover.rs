@@ -13,21 +13,11 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::ReplayManager;
-use super::contact::WatchState;
-pub use super::contact::WatchedServer;
+use super::contact::{SuspendedWatch, WatchState, WatchedServer};
 use super::state::DatabaseRecoveryHistory;
 
 /// How long a stop or a start waits for a server. Without its response, the restart is a break.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// An idle connection to the Graphite process that has received all unsafe deliveries.
-#[derive(Debug)]
-pub struct SuspendedWatch {
-    /// The watched server.
-    pub server: WatchedServer,
-    /// The connection.
-    pub socket: OwnedFd,
-}
 
 impl ReplayManager {
     /// Ends all watches, and returns their connections. Call this after the last delivery.

@@ -3,9 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use crate::problem::RECONNECT_GRACE_PERIOD;
 use crate::problems::finding::Finding;
 use crate::problems::graph::{DeliveryGraph, Edge};
-use crate::problems::links::RECONNECT_GRACE_PERIOD;
 use crate::problems::{Component, ComponentKind, ProblemKind};
 
 /// All links have reconnected this long after their remote end has returned. The longest backoff is 30 s.

@@ -190,10 +190,7 @@ async fn a_client_that_keeps_connecting_does_not_block_others() {
 
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.9:0".parse().unwrap()).unwrap();
-        let mut other = RawStompClient {
-            stream: socket.connect(rig.address).await.unwrap(),
-            received_text: String::new(),
-        };
+        let mut other = RawStompClient::new(socket.connect(rig.address).await.unwrap());
         other.write(CONNECT).await;
         other.read_until("CONNECTED\n").await;
 

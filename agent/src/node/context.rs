@@ -1,0 +1,27 @@
+//! The components that live as long as the node.
+
+use std::sync::Arc;
+
+use forwarder::Clock;
+use metrics::NodeMetrics;
+use pipeline::delivery::DeliveryTrackers;
+use pipeline::ingest::Intake;
+use pipeline::peers::PeerTracker;
+use spool::SpoolHandle;
+
+use crate::node::admin::AdminStateStore;
+use crate::node::auth::ListenerAuth;
+
+/// The node components that all jobs share.
+#[derive(Clone)]
+pub(crate) struct NodeContext {
+    pub(crate) clock: Clock,
+    pub(crate) metrics: Arc<NodeMetrics>,
+    /// Uses the backlog indexes of the current setup.
+    pub(crate) spool: SpoolHandle,
+    pub(crate) intake: Intake,
+    pub(crate) peers: PeerTracker,
+    pub(crate) delivery: DeliveryTrackers,
+    pub(super) auth: ListenerAuth,
+    pub(super) admin_state: AdminStateStore,
+}

@@ -15,7 +15,8 @@ mod escape;
 mod help;
 mod local_node;
 mod log;
-#[cfg(all(test, feature = "demo"))]
+#[cfg(test)]
+#[cfg(feature = "demo")]
 mod man_page;
 mod node;
 mod outages;

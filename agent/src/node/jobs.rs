@@ -9,16 +9,12 @@ use std::time::Duration;
 use access::tls;
 use anyhow::Result;
 use forwarder::pace::BandwidthBudget;
-use forwarder::{Clock, LinkPacer, LinkWatch};
+use forwarder::{LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
 use metrics::NodeMetrics;
-use pipeline::delivery::{
-    AckReplyHandler, CarbonCacheFollower, DeliveryTrackers, EndToEndAckLink, WrittenBatchIdCache,
-};
-use pipeline::ingest::Intake;
+use pipeline::delivery::{AckReplyHandler, CarbonCacheFollower, EndToEndAckLink, WrittenBatchIdCache};
 use pipeline::links::{BacklogSendTask, CollectLinkConfig, CollectLinkTask, ConsumerTask, FailoverConnector};
-use pipeline::peers::PeerTracker;
 use pipeline::{SelfMetricLineTotals, SelfMetricsReporter};
 use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolReport};
 use status::monitor::MonitoredLink;
@@ -27,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use topology::model::{Link, reply_queue_name};
 
 use self::polls::SharedPollerResources;
-use crate::node::admin::{AdminStateStore, run_unless_paused};
+use crate::node::admin::run_unless_paused;
 use crate::node::context::NodeContext;
 use crate::node::environment::NodeEnvironment;
 use crate::node::job_spec::NodeJobSpec;

@@ -11,11 +11,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use access::clients::{ClientLimiter, fd_budget};
-use access::tls::{ClientCertPolicy, ListenerCertificates, PlainAndTlsListeners, TlsSessionAcceptor};
-use access::users::UserDirectory;
-use anyhow::{Context, Result};
+use access::tls::PlainAndTlsListeners;
+use anyhow::Result;
 use forwarder::Clock;
-use forwarder::tls::TlsClientCredentials;
 use futures_util::future::try_join_all;
 use inputs::{graphite, otlp, post, remote_write, stomp};
 use line::InputKind;

@@ -6,6 +6,7 @@
 mod acks;
 mod admin;
 mod aggregates;
+mod backlog;
 mod catch_up;
 mod causes;
 mod certificates;

@@ -18,7 +18,7 @@ use forwarder::humanize::{format_count, format_thousands};
 use rustix::process::geteuid;
 use spool::{
     BatchSelection, ChangedBatchTotals, ReadOnlySpool, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
-    SpoolOpenError, is_spool_locked,
+    SpoolOpenError,
 };
 use status::losses::format_time_range;
 use tokio::runtime::Builder;

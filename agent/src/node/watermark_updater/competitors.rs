@@ -6,14 +6,10 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use forwarder::tls::LazyTlsCredentials;
-use pipeline::delivery::{CompetitorSnapshot, InboundFeedKey, WatermarkPlan};
-use status::survey::fetch::{NodeHttpFetcher, NodeQueryError};
-use status::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
-use status::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};
+use pipeline::delivery::{CompetitorSnapshot, InboundFeedKey};
+use status::survey::fetch::NodeQueryError;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use topology::model::TlsClientSettings;
 
 use super::WatermarkUpdater;
 use crate::node::competitor_query::CompetitorQueryConfig;

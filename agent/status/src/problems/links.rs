@@ -2,25 +2,22 @@
 
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_thousands};
+use forwarder::humanize::ShellWord;
 use forwarder::link_error::{BrokerErrorKind, LinkErrorKind};
-use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::SpoolLinkReport;
 use topology::model::BacklogId;
 
-use super::catch_up::{append_pace, explain_pace};
+use super::backlog::{diagnose_backlog, rounded_seconds, slow_link_remedy};
+use super::catch_up::explain_pace;
 use super::certificates::presents_certificate;
 use super::link_advisor::LinkRemedyAdvisor;
-use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
+use super::network::is_path_blocked;
 use super::{
     ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, replace_backticks,
 };
 use crate::problem::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD, outage_severity};
-use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, floor_seconds};
-
-/// A replay has at most about this many batches in the backlog at a time.
-const MAX_REPLAY_STEP_BATCHES: i64 = 32;
+use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus};
 
 /// Shown instead of an error if the link has not had one yet.
 const NOT_CONNECTED_YET: &str = "no response to the first connection attempt yet";
@@ -194,7 +191,7 @@ fn diagnose_lagging_link(status: &NodeStatus, link: &LinkStatusView) -> Option<S
         return diagnose_slow_inbound_link(status, link);
     };
 
-    let mut problem = diagnose_local_backlog(status, link, report)?;
+    let mut problem = diagnose_backlog(status, link, report)?;
     problem.text = prepend_slow_rate(link, problem.text);
     Some(problem)
 }
@@ -257,100 +254,6 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
     None
 }
 
-/// A backlog in the local spool that is old, or whose next hop is slow.
-fn diagnose_local_backlog(
-    status: &NodeStatus,
-    link: &LinkStatusView,
-    report: &SpoolLinkReport,
-) -> Option<StatusProblem> {
-    let oldest = report.oldest_ms?;
-    let is_old = status.now_ms.since(oldest) >= LATE_AGE;
-    let is_slow = link.slow_metrics_per_second.is_some();
-    // The pace also holds back the few seconds of backlog that a reconnect leaves.
-    let is_paced = link.is_paced && status.now_ms.since(oldest) >= RECONNECT_GRACE_PERIOD;
-    if !is_old && !is_slow && !is_paced {
-        return None;
-    }
-
-    let subject = ProblemSubject::Link(link.name.clone());
-    let backlog = format_metric_count(report.backlog.lines);
-
-    let backlog_batches = u64::try_from(report.backlog.batches).unwrap_or(0);
-    let are_all_in_backoff = (1..=report.batches_in_backoff as u64).contains(&backlog_batches);
-    if are_all_in_backoff {
-        let text =
-            format!("{backlog} in retry backoff: the next hop closed the connection on receiving them");
-        let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
-        return Some(
-            StatusProblem::new(ProblemKind::BatchesInBackoff, Severity::Warning, subject, text, remedy)
-                .with_start_time(oldest),
-        );
-    }
-
-    // The problem about overdue acknowledgements already includes the backlog.
-    let waits_for_acks = status.acks.paced_links.contains(&link.name) && !is_path_blocked(link);
-    if waits_for_acks && super::acks::diagnose_overdue_acks(status, report).is_some() {
-        return None;
-    }
-
-    let drain_seconds = status.forecast.drain_seconds.get(&link.name);
-    let is_grace_period_over = status.now_ms.since(link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
-    // A replay is slow on purpose. Its writer reports it if it is overdue.
-    let is_mostly_replay = report.replay_lines.is_some() && report.backlog.batches <= MAX_REPLAY_STEP_BATCHES;
-    let is_not_shrinking = drain_seconds.is_none() && is_grace_period_over && !link.is_paced;
-    let is_falling_behind = (is_not_shrinking || link.growth_per_second > 0.0) && !is_mostly_replay;
-    if is_old && (is_falling_behind || is_path_blocked(link)) {
-        let mut text = format!("not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
-        if link.growth_per_second > 0.0 {
-            let format_rate = |rate: f64| format_thousands(floor_seconds(rate.round()).unwrap_or(0));
-            text += &format!(
-                "; accepting {} per second, but delivering {}",
-                format_rate(link.confirmed_per_second + link.growth_per_second),
-                format_rate(link.confirmed_per_second)
-            );
-        }
-
-        let kind = if waits_for_acks {
-            ProblemKind::ReadersSlow
-        } else {
-            ProblemKind::LinkSlow
-        };
-        let remedy = if waits_for_acks {
-            let advice = "the consumers or their database are too slow, or busy with other sites. Run `packetboat status` there";
-            append_pace(advice, link.catch_up_limit.filter(|&limit| limit == CatchUpLimit::Consumers))
-        } else {
-            slow_link_remedy(status, link)
-        };
-        return Some(
-            StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(oldest),
-        );
-    }
-
-    let mut text = format!("catching up: {backlog} waiting");
-    if let Some(lines @ 1..) = report.replay_lines {
-        text += &format!(", including a replay of {}", format_metric_count(lines.cast_signed()));
-    }
-    if let Some(&seconds) = drain_seconds {
-        text += &format!(", ETA {}", rounded_seconds(seconds));
-    }
-
-    let order = if report.keeps_order {
-        format!("the link preserves order, so metrics arrive up to {} late", format_age(status, oldest))
-    } else {
-        "new metrics are sent first".to_owned()
-    };
-    let is_limited = link.is_paced || link.catch_up_limit == Some(CatchUpLimit::Consumers);
-    let remedy = match explain_slow_path(link) {
-        _ if is_path_blocked(link) => slow_link_remedy(status, link),
-        Some(explanation) if is_slow || !link.is_paced => format!("{order}, but {explanation}"),
-        _ => append_pace(&format!("no action needed; {order}"), link.catch_up_limit.filter(|_| is_limited)),
-    };
-    Some(
-        StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
-            .with_start_time(oldest),
-    )
-}
-
 /// Prefixes `text` with the next hop's throughput, if the next hop is slow.
 fn prepend_slow_rate(link: &LinkStatusView, text: String) -> String {
     match link.slow_metrics_per_second {
@@ -358,19 +261,6 @@ fn prepend_slow_rate(link: &LinkStatusView, text: String) -> String {
         Some(0) => format!("slow; {text}"),
         Some(rate) => format!("slow, {} per second; {text}", format_metric_count(rate.cast_signed())),
     }
-}
-
-fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {
-    let destination = link.next_hops.first().cloned().unwrap_or_default();
-    let advisor = LinkRemedyAdvisor::for_next_hop(link, &destination, &status.name);
-    if is_path_blocked(link) {
-        return explain_saturation(link).unwrap_or_else(|| advisor.advice_when_packets_are_dropped());
-    }
-    explain_slow_path(link).unwrap_or_else(|| advisor.advice_when_slow())
-}
-
-fn rounded_seconds(seconds: u64) -> RoundedDuration {
-    RoundedDuration(Duration::from_secs(seconds))
 }
 
 /// Backlogs that no link is draining, and batches that the next hop rejected.

@@ -42,27 +42,33 @@ pub(super) struct CacheBudget {
     /// The timestamp of the oldest of the instances' latest reports, except for those that are overdue. The rate changes
     /// once per value.
     pub(super) reported_at: i64,
+    /// The shortest interval between the reports of an instance.
     pub(super) interval: Duration,
-    /// The change of the rate of all writers together.
-    rate_change: f64,
-    /// The rate that fills the space below the target within one interval. It is negative above the target.
-    fill_rate: f64,
+    limits: RateLimits,
     /// Whether a report is overdue.
     pub(super) is_late: bool,
 }
 
+/// The rates that a cache allows.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct RateLimits {
+    /// The change of the rate of all writers together.
+    rate_change: f64,
+    /// The rate that fills the space below the target within one interval. It is negative above the target.
+    fill_rate: f64,
+}
+
 impl CacheBudget {
     pub(super) fn has_room(&self) -> bool {
-        self.fill_rate >= 0.0
+        self.limits.fill_rate >= 0.0
     }
+}
 
+impl RateLimits {
     fn strictest(self, other: Self) -> Self {
         Self {
-            reported_at: self.reported_at.min(other.reported_at),
-            interval: self.interval.min(other.interval),
             rate_change: self.rate_change.min(other.rate_change),
             fill_rate: self.fill_rate.min(other.fill_rate),
-            is_late: self.is_late || other.is_late,
         }
     }
 }
@@ -133,24 +139,26 @@ impl CacheTargets {
         self.by_instance.retain(|name, sizes| {
             sizes.seen_at.elapsed() < QUERY_RANGE && dead.iter().all(|instance| instance.name != *name)
         });
-        let budgets = alive
+        let limits = alive
             .iter()
-            .map(|instance| self.instance_budget(instance, has_caught_up_recently));
-        let mut budget = budgets.reduce(CacheBudget::strictest)?;
-        budget.is_late |= self.by_instance.len() > alive.len();
+            .map(|instance| self.instance_limits(instance, has_caught_up_recently))
+            .reduce(RateLimits::strictest)?;
+        let interval = alive.iter().map(|instance| instance.interval_duration()).min()?;
 
         // A full cache drops its own reports, so its silence does not show that it is dead.
-        budget.is_late |= dead.iter().any(|instance| instance.was_nearly_full());
+        let is_late = self.by_instance.len() > alive.len()
+            || alive.iter().any(|instance| instance.is_late())
+            || dead.iter().any(|instance| instance.was_nearly_full());
 
         // A silent instance must not keep the reports of the others from taking effect.
         let reporting = alive
             .iter()
             .filter(|instance| !instance.is_late() || instance.silence() == least_silence);
-        budget.reported_at = reporting.map(|instance| instance.latest_size().0).min()?;
-        Some(budget)
+        let reported_at = reporting.map(|instance| instance.latest_size().0).min()?;
+        Some(CacheBudget { reported_at, interval, limits, is_late })
     }
 
-    fn instance_budget(&mut self, reports: &InstanceReports, has_caught_up_recently: bool) -> CacheBudget {
+    fn instance_limits(&mut self, reports: &InstanceReports, has_caught_up_recently: bool) -> RateLimits {
         let initial_sizes = LearnedSizes {
             usual_size: reports.median_size(),
             lasting_size: 0.0,
@@ -161,15 +169,11 @@ impl CacheTargets {
         sizes.seen_at = Instant::now();
         sizes.learn(reports, has_caught_up_recently);
 
-        let (reported_at, size) = reports.latest_size();
-        let space = sizes.target(reports) - size;
-        let interval = reports.interval_duration();
-        CacheBudget {
-            reported_at,
-            interval,
-            rate_change: (FILL_PER_STEP * space - reports.growth()) / interval.as_secs_f64(),
-            fill_rate: space / interval.as_secs_f64(),
-            is_late: reports.is_late(),
+        let space = sizes.target(reports) - reports.latest_size().1;
+        let interval_seconds = reports.interval_duration().as_secs_f64();
+        RateLimits {
+            rate_change: (FILL_PER_STEP * space - reports.growth()) / interval_seconds,
+            fill_rate: space / interval_seconds,
         }
     }
 }
@@ -219,10 +223,10 @@ impl LinkRate {
         self.is_cache_full = false;
 
         let mut rate =
-            self.extra_rate.min(USAGE_TOLERANCE * self.used_rate) + budget.rate_change / self.writers;
-        if budget.rate_change > 0.0 {
+            self.extra_rate.min(USAGE_TOLERANCE * self.used_rate) + budget.limits.rate_change / self.writers;
+        if budget.limits.rate_change > 0.0 {
             // A catch-up starts at the cautious rate, if the cache can take that for a whole interval.
-            rate = rate.max(self.cautious_rate().min(budget.fill_rate / self.writers));
+            rate = rate.max(self.cautious_rate().min(budget.limits.fill_rate / self.writers));
         }
         self.extra_rate = rate.max(self.slowest_rate());
     }

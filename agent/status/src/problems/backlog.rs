@@ -1,0 +1,209 @@
+//! Diagnoses the backlog of a link that is up. It first finds the trend and the bottleneck, and then words them.
+
+use std::time::Duration;
+
+use forwarder::humanize::format_thousands;
+use forwarder::pace::CatchUpLimit;
+use forwarder::{LATE_AGE, RoundedDuration, WallTime};
+use spool::SpoolLinkReport;
+
+use super::acks::diagnose_overdue_acks;
+use super::catch_up::append_pace;
+use super::link_advisor::LinkRemedyAdvisor;
+use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
+use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count};
+use crate::problem::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
+use crate::{LinkStatusView, NodeStatus, floor_seconds};
+
+/// A replay has at most about this many batches in the backlog at a time.
+const MAX_REPLAY_STEP_BATCHES: i64 = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trend {
+    /// All of its batches are in retry backoff.
+    InBackoff,
+    /// It is old, and is not shrinking.
+    FallingBehind,
+    CatchingUp,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bottleneck {
+    /// The network drops packets, or is saturated.
+    Path,
+    /// The link waits for end-to-end acknowledgements.
+    Readers,
+    /// The next hop, or the link's own pace.
+    Link,
+}
+
+/// The backlog of one link.
+struct Backlog<'a> {
+    status: &'a NodeStatus,
+    link: &'a LinkStatusView,
+    report: &'a SpoolLinkReport,
+    oldest: WallTime,
+}
+
+/// A backlog in the local spool that is old, or whose next hop is slow.
+pub(super) fn diagnose_backlog(
+    status: &NodeStatus,
+    link: &LinkStatusView,
+    report: &SpoolLinkReport,
+) -> Option<StatusProblem> {
+    let backlog = Backlog { status, link, report, oldest: report.oldest_ms? };
+    if !backlog.is_notable() {
+        return None;
+    }
+
+    let bottleneck = backlog.find_bottleneck();
+    match backlog.find_trend(bottleneck) {
+        Trend::InBackoff => Some(backlog.in_backoff()),
+        // The problem about overdue acknowledgements already includes the backlog.
+        _ if bottleneck == Bottleneck::Readers && diagnose_overdue_acks(status, report).is_some() => None,
+        Trend::FallingBehind => Some(backlog.not_keeping_up(bottleneck)),
+        Trend::CatchingUp => Some(backlog.catching_up(bottleneck)),
+    }
+}
+
+impl Backlog<'_> {
+    fn age(&self) -> Duration {
+        self.status.now_ms.since(self.oldest)
+    }
+
+    fn drain_seconds(&self) -> Option<u64> {
+        self.status.forecast.drain_seconds.get(&self.link.name).copied()
+    }
+
+    fn is_notable(&self) -> bool {
+        // The pace also holds back the few seconds of backlog that a reconnect leaves.
+        let min_age = if self.link.is_paced {
+            RECONNECT_GRACE_PERIOD
+        } else {
+            LATE_AGE
+        };
+        self.age() >= min_age || self.link.slow_metrics_per_second.is_some()
+    }
+
+    fn find_bottleneck(&self) -> Bottleneck {
+        if is_path_blocked(self.link) {
+            Bottleneck::Path
+        } else if self.status.acks.paced_links.contains(&self.link.name) {
+            Bottleneck::Readers
+        } else {
+            Bottleneck::Link
+        }
+    }
+
+    fn find_trend(&self, bottleneck: Bottleneck) -> Trend {
+        let batches = u64::try_from(self.report.backlog.batches).unwrap_or(0);
+        if (1..=self.report.batches_in_backoff as u64).contains(&batches) {
+            Trend::InBackoff
+        } else if self.age() >= LATE_AGE && (bottleneck == Bottleneck::Path || self.is_not_shrinking()) {
+            Trend::FallingBehind
+        } else {
+            Trend::CatchingUp
+        }
+    }
+
+    fn is_not_shrinking(&self) -> bool {
+        // A replay is slow on purpose. Its writer reports it if it is overdue.
+        if self.report.replay_lines.is_some() && self.report.backlog.batches <= MAX_REPLAY_STEP_BATCHES {
+            return false;
+        }
+        if self.link.growth_per_second > 0.0 {
+            return true;
+        }
+
+        let is_grace_period_over = self.status.now_ms.since(self.link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
+        self.drain_seconds().is_none() && is_grace_period_over && !self.link.is_paced
+    }
+
+    fn in_backoff(&self) -> StatusProblem {
+        let count = format_metric_count(self.report.backlog.lines);
+        let text = format!("{count} in retry backoff: the next hop closed the connection on receiving them");
+        let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
+        self.problem(ProblemKind::BatchesInBackoff, Severity::Warning, text, remedy)
+    }
+
+    fn not_keeping_up(&self, bottleneck: Bottleneck) -> StatusProblem {
+        let Self { status, link, report, oldest } = *self;
+        let count = format_metric_count(report.backlog.lines);
+        let mut text = format!("not keeping up: {count} waiting, oldest {}", format_age(status, oldest));
+        if link.growth_per_second > 0.0 {
+            let format_rate = |rate: f64| format_thousands(floor_seconds(rate.round()).unwrap_or(0));
+            text += &format!(
+                "; accepting {} per second, but delivering {}",
+                format_rate(link.confirmed_per_second + link.growth_per_second),
+                format_rate(link.confirmed_per_second)
+            );
+        }
+
+        if bottleneck != Bottleneck::Readers {
+            return self.problem(
+                ProblemKind::LinkSlow,
+                Severity::Warning,
+                text,
+                slow_link_remedy(status, link),
+            );
+        }
+        let advice = "the consumers or their database are too slow, or busy with other sites. Run `packetboat status` there";
+        let remedy =
+            append_pace(advice, link.catch_up_limit.filter(|&limit| limit == CatchUpLimit::Consumers));
+        self.problem(ProblemKind::ReadersSlow, Severity::Warning, text, remedy)
+    }
+
+    fn catching_up(&self, bottleneck: Bottleneck) -> StatusProblem {
+        let mut text = format!("catching up: {} waiting", format_metric_count(self.report.backlog.lines));
+        if let Some(lines @ 1..) = self.report.replay_lines {
+            text += &format!(", including a replay of {}", format_metric_count(lines.cast_signed()));
+        }
+        if let Some(seconds) = self.drain_seconds() {
+            text += &format!(", ETA {}", rounded_seconds(seconds));
+        }
+
+        let remedy = match bottleneck {
+            Bottleneck::Path => slow_link_remedy(self.status, self.link),
+            Bottleneck::Readers | Bottleneck::Link => self.explain_catch_up(),
+        };
+        self.problem(ProblemKind::LinkCatchingUp, Severity::Info, text, remedy)
+    }
+
+    fn explain_catch_up(&self) -> String {
+        let Self { status, link, report, oldest } = *self;
+        let order = if report.keeps_order {
+            format!("the link preserves order, so metrics arrive up to {} late", format_age(status, oldest))
+        } else {
+            "new metrics are sent first".to_owned()
+        };
+
+        // A slow path does not matter while the link sends less than it could.
+        let is_at_full_speed = link.slow_metrics_per_second.is_some() || !link.is_paced;
+        if is_at_full_speed && let Some(explanation) = explain_slow_path(link) {
+            return format!("{order}, but {explanation}");
+        }
+
+        let limit = link
+            .catch_up_limit
+            .filter(|&limit| link.is_paced || limit == CatchUpLimit::Consumers);
+        append_pace(&format!("no action needed; {order}"), limit)
+    }
+
+    fn problem(&self, kind: ProblemKind, severity: Severity, text: String, remedy: String) -> StatusProblem {
+        let subject = ProblemSubject::Link(self.link.name.clone());
+        StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(self.oldest)
+    }
+}
+
+pub(super) fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {
+    let destination = link.next_hops.first().cloned().unwrap_or_default();
+    let advisor = LinkRemedyAdvisor::for_next_hop(link, &destination, &status.name);
+    if is_path_blocked(link) {
+        return explain_saturation(link).unwrap_or_else(|| advisor.advice_when_packets_are_dropped());
+    }
+    explain_slow_path(link).unwrap_or_else(|| advisor.advice_when_slow())
+}
+
+pub(super) fn rounded_seconds(seconds: u64) -> RoundedDuration {
+    RoundedDuration(Duration::from_secs(seconds))
+}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 # Traffic that costs much by its nature. It has a table of its own, and no marks.
 COSTLY = ["closing senders", "random floats"]
-# Metrics a second over the slow link if each batch is compressed by itself, as between older nodes.
+# Metrics a second over the slow link if each batch is compressed by itself.
 PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
 RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
 # The figures of `tests/bench rivals`.
@@ -223,7 +223,7 @@ def marks(lines):
     """Compares ordinary traffic with its marks. Each is an upper bound that a figure must keep, and one that it should."""
     rows = []
     for it in Row.all(lines):
-        # A fifth of what 4ca7728 wrote for collectd, and never more than 400 bytes.
+        # A fifth of what collectd's traffic costs without group commit, and never more than 400 bytes.
         written = {2000: 244, 20_000: 74}.get(it.rate, 400) if it.traffic == "collectd" else 400
         found = [
             ("CPU, link up, × vmagent", it.ratio("up", "cpu"), 1.3, 0.8),
@@ -234,7 +234,7 @@ def marks(lines):
             ("MiB of memory, also at a hub or with a ring", max(relay["memory"] for relay in it.ours.values()), 64, 64),
         ]
         if drain := it.ours["down"].get("drain"):
-            found.append(("time of a backlog, × older nodes", PLAIN_DRAIN[it.traffic] / drain, 1 / 3, 1 / 5))
+            found.append(("time of a backlog, × batches compressed alone", PLAIN_DRAIN[it.traffic] / drain, 1 / 3, 1 / 5))
         for figure, value, must, aim in found:
             rows.append([figure, it.name, value, must, aim, "aim" if value <= aim else "must" if value <= must else "MISSED"])
     order = list(dict.fromkeys(row[0] for row in rows))

@@ -82,6 +82,6 @@ mod tests {
     fn quoted_text_cannot_disturb_a_message() {
         assert_eq!(escape_for_message("a\u{1b}[31m\n"), "a\\u{1b}[31m\\u{a}");
         assert_eq!(escape_for_message("a\u{202e}b"), "a\\u{202e}b");
-        assert_eq!(escape_for_message(&"x".repeat(1000)), format!("{}...", "x".repeat(80)));
+        assert_eq!(escape_for_message(&"x".repeat(1000)), format!("{}…", "x".repeat(80)));
     }
 }

@@ -16,7 +16,6 @@ use line::{RejectionReason, ValidatedLines};
 use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
 use topology::model::{Endpoint, StompUpstream};
-use topology::text::is_invisible;
 
 use crate::cli::emit::producer::EmitStompSession;
 use crate::cli::emit::stream::stream_lines;
@@ -138,7 +137,7 @@ async fn emit(
         ("", _) => Err(EmitError::InvalidName(String::new())),
         (name, Some(value)) => {
             // `$(cat FILE)` keeps the byte-order mark and the CR of a file that was saved on Windows.
-            let [name, value] = [name, value].map(|argument| argument.trim_matches(is_invisible));
+            let [name, value] = [name, value].map(|argument| argument.trim_matches(['\u{feff}', '\r']));
             let full_name = args.prefixed_metric_name(name, host);
             let line = build_metric_line(&full_name, value, clock.now_seconds())?;
 

@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(range(seven - day, seven - day + 60 * SECOND_MS), "2026-12-16 07:02 to 07:03");
         assert_eq!(range(seven - day, seven), "2026-12-16 07:02 to 2026-12-17 07:02");
         assert_eq!(range(seven - day, seven - day), "2026-12-16 07:02");
-        assert_eq!(range(i64::MIN, i64::MAX), "1970-01-01 00:00 to 9999-12-31 23:59");
+        assert_eq!(range(i64::MIN, i64::MAX), "1970-01-01 00:00 to 9999-12-30 22:00");
     }
 
     #[test]

@@ -177,7 +177,8 @@ fn parse_line(line: &str) -> Option<(PointKey, &str)> {
     let mut fields = line.split_ascii_whitespace();
     let name = fields.next()?;
     let value = fields.next()?;
-    let timestamp = fields.next()?.parse().ok()?;
+    // Samples from remote write have milliseconds.
+    let timestamp = fields.next()?.trim_end_matches(".000").parse().ok()?;
 
     let has_extra_field = fields.next().is_some();
     if has_extra_field || value.parse::<f64>().is_err() {

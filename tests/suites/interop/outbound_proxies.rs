@@ -303,8 +303,8 @@ fn a_check_names_the_half_that_fails_and_the_response_of_each_proxy() {
             ProxyProgram::Dante,
             "requires a login",
             "rejected the login",
-            "add a proxy rule",
-            "Connection refused",
+            "returned \"Connection not allowed",
+            "returned \"Connection refused",
         ),
     ] {
         let deployment = Deployment::new("halves", &["edge"]);

@@ -307,7 +307,7 @@ fn each_listener_gets_an_agent_that_can_start() {
 fn no_name_changes_the_form_of_the_file() {
     let text = "cluster no forward a; cluster \"x\u{2028}self_metrics: off\u{2028}#\" forward b; match a send to no \"x\u{2028}self_metrics: off\u{2028}#\";";
     let topology = convert_files(&[("f", text)]).unwrap().topology_yaml.unwrap();
-    assert!(topology.contains("name: 'no'") && !topology.contains('\u{2028}'), "{topology}");
+    assert!(topology.contains(r#"name: "no""#) && !topology.contains('\u{2028}'), "{topology}");
     assert!(convert_to_mesh(text).self_metrics);
 }
 

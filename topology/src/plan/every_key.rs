@@ -79,8 +79,8 @@ const CHANGES: &str = "
 mesh | n | Note (all): the mesh is now `n`
 queue | /queue/new | Refuse (all): agents reject STOMP clients that still send to /queue/graphite
 queues./queue/c | ~ | Orphan a: no link will send the backlog of `mq:/queue/c`
-queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` applies backpressure beyond 64MiB
-queues./queue/b.when_full | drop_oldest | Drop a: `subscribers:/queue/b` drops its oldest metrics beyond 1GiB
+queues./queue/b.max_size | 64MiB | Refuse a: `g:/queue/b` applies backpressure beyond 64.0 MiB
+queues./queue/b.when_full | drop_oldest | Drop a: `subscribers:/queue/b` drops its oldest metrics beyond 1.0 GiB
 agents.r.rules.0.keep | x | Note r: no longer has the rule `keep a`
 agents.r.rules.1.drop | x | Filter r: has the new rule `drop x`
 agents.r.rules.2.rename | x | Note r: has the new rule `rename x to d`
@@ -105,7 +105,7 @@ agents.t.aggregates.0.every | 5m | Note t: changes the aggregate
 agents.t.aggregates.0.wait | 0s | Note t: writes its 1m buckets 0s after their end instead of 1m 30s
 agents.t.aggregates.0.timestamp | end | Note t: the results of `sum b, max c of a.* every 1m` move from the start to the end
 agents.t.aggregates.0.keep_inputs | false | Filter t: stops forwarding inputs that match `a.*`
-agents.t.aggregate_memory | 16MiB | Note t: its aggregates may use 16MiB of memory instead of 64MiB
+agents.t.aggregate_memory | 16MiB | Note t: its aggregates may use 16.0 MiB of memory instead of 64.0 MiB
 agents.a.listen.udp | false | Refuse a: no longer accepts UDP
 agents.r.forward.graphite.ring | [a:1:a, b:1:c] | Note r: changes its ring
 agents.r.forward.graphite.relay | carbon-c-relay | Note r: changes its ring
@@ -127,7 +127,7 @@ consumers.q.spool.when_full | drop_oldest | Drop q:
 consumers.q.spool.commit_interval | 1s | Reload q: systemctl reload packetboat-consumer@q
 consumers.q.hold.for | 90m | Drop q:
 consumers.q.hold.max_size | 1GiB | Drop q:
-agents.a.spool.max_size | 3GiB | Drop a: its spool deletes the held metrics that do not fit into 3GiB
+agents.a.spool.max_size | 3GiB | Drop a: its spool deletes the held metrics that do not fit into 3.0 GiB
 self_metrics | off | Note (all): carbon.packetboat.* is no longer sent
 brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:61614 any more
 brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a RabbitMQ cluster may lose
@@ -170,9 +170,9 @@ agents.a.users.u.prefixes | web. | Refuse a: the user `u` may send only web.*
 agents.a.users.y.role | node | Reload a
 agents.a.users.n.node | y | Reload a
 agents.a.spool.dir | /x | Orphan a: its backlog stays in /var/lib/packetboat/a
-agents.a.spool.max_size | 3GiB | Refuse a: its spool applies backpressure beyond 3GiB
+agents.a.spool.max_size | 3GiB | Refuse a: its spool applies backpressure beyond 3.0 GiB
 agents.a.spool.max_size | ~ | Refuse a: its spool applies backpressure beyond its default limit
-agents.a.spool.when_full | drop_oldest | Drop a: its spool drops its oldest metrics beyond 8GiB
+agents.a.spool.when_full | drop_oldest | Drop a: its spool drops its oldest metrics beyond 8.0 GiB
 agents.a.spool.commit_interval | 1s | Reload a
 agents.a.forward.1.to | graphite://h | Reroute a: metrics of /queue/graphite: now to mq and h:2003
 agents.a.forward.1.name | h | Reroute a: the backlog of `g` moves to `h`
@@ -183,7 +183,7 @@ agents.a.forward.0.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
 agents.a.forward.0.prefer_first | true | Reload a
 agents.a.forward.0.encoding | zstd | Note a: `mq` sends compressed
 agents.a.forward.0.encoding | columnar | Note a: `mq` sends compressed
-agents.a.forward.0.max_size | 100MB | Drop a: `mq` drops its oldest metrics beyond 100MB
+agents.a.forward.0.max_size | 100MB | Drop a: `mq` drops its oldest metrics beyond 95.4 MiB
 agents.a.forward.0.when_full | drop_oldest | nothing
 agents.a.forward.0.max_age | 7d | Drop a: `mq` drops metrics queued for more than 7d
 agents.a.forward.0.max_rate | 5/s | Note a: `mq` transfers at most 5 metrics per second
@@ -192,7 +192,7 @@ agents.a.forward.0.fresh_first | false | Note a: `mq` queues fresh metrics
 agents.a.forward.0.hold | ~ | Drop a: `mq` deletes held metrics after 6h
 agents.a.forward.0.hold | off | Drop a: `mq` deletes the metrics held for replay
 agents.a.forward.0.hold.for | 90m | Drop a: `mq` deletes held metrics after 90m
-agents.a.forward.0.hold.max_size | 1GiB | Drop a: `mq` deletes held metrics beyond 1GiB
+agents.a.forward.0.hold.max_size | 1GiB | Drop a: `mq` deletes held metrics beyond 1.0 GiB
 agents.a.forward.1.connections | 9 | Reload a
 agents.a.forward.1.confirm | kernel | Note a: `g` uses a weaker acknowledgement
 agents.a.forward.1.replay_window | 20m | Reload a

@@ -609,7 +609,7 @@ mod tests {
             };
 
             let output = screen.format_redraw(&render_node_status(&status, &screen, screen.usable_rows()));
-            for part in ["down for 2h", "down 2h", "MiB used"] {
+            for part in ["down for 2h", "down 2h", "B used"] {
                 assert!(output.contains(part), "{output}");
             }
             assert_eq!(output.contains("... "), is_clipped, "{output}");
@@ -634,7 +634,7 @@ mod tests {
         LINK  STATE  RATE/S  DELIVERED  IN FLIGHT
         eu    up 2h      62      1,234          3
 
-        spool     0.0 MiB of 0.0 MiB used
+        spool     0 B of 0 B used
         ");
     }
 }

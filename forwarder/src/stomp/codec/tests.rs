@@ -86,7 +86,7 @@ fn the_reason_of_a_nack_is_one_line_of_bounded_length() {
     assert_eq!(nack, "NACK\npacketboat-reason:loop\\c a b\nid:0-1\n\n\0");
 
     let nack = write_to_string(|out| write_nack_frame(&token, &"x".repeat(1000), StompVersion::V1_2, out));
-    assert!(nack.contains(&format!(":{}...\n", "x".repeat(MAX_ERROR_TEXT_CHARS))), "{nack}");
+    assert!(nack.contains(&format!(":{}…\n", "x".repeat(MAX_ERROR_TEXT_CHARS))), "{nack}");
 }
 
 #[test]
@@ -148,5 +148,5 @@ fn an_error_becomes_one_line() {
     else {
         panic!()
     };
-    assert_eq!(long_text.chars().count(), MAX_ERROR_TEXT_CHARS + 3);
+    assert_eq!(long_text.chars().count(), MAX_ERROR_TEXT_CHARS + 1);
 }

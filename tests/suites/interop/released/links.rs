@@ -5,7 +5,7 @@ use std::process::Command;
 use tests::certificates::CertificateAuthority;
 use tests::servers::broker::{BrokerKind, BrokerServer, topology_entry, unique_queue, write_passcode_file};
 
-use super::mesh::{CONSUMER, LIMIT, MixedVersionMesh};
+use super::mesh::{CONSUMER, MixedVersionMesh};
 use super::versions::{Version, each_pair};
 
 const POINTS: usize = 500;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use tests::packetboat::binary_path;
 use tests::points::now_seconds;
 use tests::servers::remote_write::{DatabaseProduct, DatabaseServer, RemoteWriteSender};
 

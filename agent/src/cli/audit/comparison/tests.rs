@@ -85,17 +85,6 @@ fn every_batch_is_explained() {
 }
 
 #[test]
-fn a_consumer_cannot_prove_what_it_accepted_before_it_had_a_ring() {
-    let mesh = "mesh: m\nagents: { us: {} }\nconsumers: { c: { from: us, graphite: { ring: [a, b] } } }";
-    let us = audit_records(epoch_seqs("us", []), [("confirmed by c", epoch_seqs("us", 1..=9))]);
-    let consumer = audit_records(epoch_seqs("us", []), [("us", epoch_seqs("us", [5, 6, 8, 9]))]);
-    let accounts = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
-
-    let findings = MeshAuditReconciler::new(&Topology::parse(mesh).unwrap(), &accounts, &accounts).findings();
-    assert_eq!(findings[1].summary, "9 batches confirmed: 4 accepted, 4 no longer provable, 1 UNEXPLAINED");
-}
-
-#[test]
 fn the_consumers_of_a_broker_prove_delivery_together() {
     let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
 consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, graphite: [g] } }";

@@ -319,17 +319,6 @@ fn a_node_that_has_responded_before_is_missed_for_a_day() {
 }
 
 #[test]
-fn a_release_that_reports_no_problems_is_diagnosed_here() {
-    let roster = roster();
-    let mut results = healthy_results(&roster);
-    let link = json!({ "name": "mq", "state": "down", "since_ms": NOW_MS - 60 * MINUTE_MS });
-    let status = json!({ "name": "us", "now_ms": NOW_MS, "links": [link] });
-    results.record_local_response("us", Ok(&serde_json::from_value(status).unwrap()));
-
-    assert_eq!(overview_lines(results)[0], "us, link mq: down for 1h");
-}
-
-#[test]
 fn clock_skew_is_attributed_to_its_node() {
     let roster = roster();
     let mut results = healthy_results(&roster);

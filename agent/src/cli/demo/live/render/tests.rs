@@ -56,7 +56,7 @@ fn a_cut_link() {
     CUT       us-east to eu: 65.1 KiB/s, 40 ms each way
     ────────────────────────────────────────────────────────────────────────────────
     AGENT    TAKEN/S  BACKLOG  OLDEST      SPOOL  LINK
-    us-east   18,000    9,000   0.5 s  117.1 KiB  sends to eu: down
+    us-east   18,000    9,000   0.5 s  117.2 KiB  sends to eu: down
     dmz-web    2,000        0   0.0 s        0 B  no outbound links
     eu         8,000        0   0.0 s        0 B  collects dmz-web: up
     Graphite  71,000 metrics, 8,000 per second, 9,000 in transit, 0 duplicates;
@@ -96,7 +96,7 @@ fn finishing() {
     up        us-east to eu: 0 B/s, 40 ms each way
     ──────────────────────────────────────────────────
     AGENT    TAKEN/S  BACKLOG  OLDEST      SPOOL  LINK
-    us-east   12,000        0   0.5 s  117.1 KiB  s...
+    us-east   12,000        0   0.5 s  117.2 KiB  s...
     dmz-web    1,333        0   0.0 s        0 B  n...
     eu         1,333        0   0.0 s        0 B  c...
     Graphite  71,000 metrics, 1,333 per second, 9,000

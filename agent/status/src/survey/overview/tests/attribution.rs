@@ -232,7 +232,7 @@ fn a_node_of_an_unsupported_release_is_at_fault() {
     mesh.status("us").name = "us".to_owned();
     mesh.status("us").version = "0.0.1".to_owned();
 
-    mesh.assert_at_fault(&["us"]);
+    mesh.assert_at_fault(&["node us"]);
     assert_eq!(mesh.survey().problems[0].problem.kind, ProblemKind::NodeOutdated);
 }
 

@@ -154,11 +154,11 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
     async fn send_or_handle_event(&mut self) -> Result<(), PumpExit> {
         let is_closing = self.closing.is_cancelled();
         let may_lease = !is_closing || self.source.has_partly_leased_message();
-        if !may_lease && self.in_flight.len_in_lane() == 0 {
+        if !may_lease && self.in_flight.len_in_session() == 0 {
             return Err(PumpExit::Stopped);
         }
 
-        let is_below_limit = self.in_flight.len_in_lane() < self.poison_detector.max_in_flight();
+        let is_below_limit = self.in_flight.len_in_session() < self.poison_detector.max_in_flight();
         let has_capacity = self.sink.has_capacity();
         self.in_flight
             .record_sink_state(!has_capacity, self.sink.recovered_stall_duration());
@@ -298,9 +298,11 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         let leases = self.sink.take_unconfirmed();
         let keys: Vec<_> = leases.iter().map(Lease::key).collect();
 
-        let needs_backoff =
-            self.poison_detector
-                .record_failure_and_check_backoff(end, &keys, self.in_flight.len_in_lane());
+        let needs_backoff = self.poison_detector.record_failure_and_check_backoff(
+            end,
+            &keys,
+            self.in_flight.len_in_session(),
+        );
         if needs_backoff {
             self.back_off_suspects(leases);
         }

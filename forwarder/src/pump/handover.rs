@@ -57,7 +57,7 @@ impl HandoverSchedule {
 
             let silence = in_flight.silence_duration().min(connected_at.elapsed());
             let usual_pause = in_flight.recovered_stall_duration();
-            if in_flight.len_in_lane() > 0 && self.is_due(silence, usual_pause, Instant::now()) {
+            if in_flight.len_in_session() > 0 && self.is_due(silence, usual_pause, Instant::now()) {
                 return;
             }
 

@@ -10,32 +10,44 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::batch::{Lane, LeaseKey};
+use crate::batch::LeaseKey;
 
 /// The in-flight batches of one link, across all its sessions. Clones share state: the pumps update it, and the link's
 /// watch reports it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct InFlightBatchTracker {
     state: Arc<Mutex<InFlightBatchTrackerState>>,
-    /// A lane has one session at a time.
-    lane: Lane,
+    role: PumpRole,
 }
+
+/// What a pump of a link sends. Each role has one session at a time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum PumpRole {
+    /// The fresh lane, whose session is the link's state.
+    #[default]
+    Fresh,
+    Backlog,
+    /// The replays of a consumer's own copies.
+    OwnCopies,
+}
+
+const ROLE_COUNT: usize = PumpRole::OwnCopies as usize + 1;
 
 #[derive(Debug, Default)]
 struct InFlightBatchTrackerState {
-    /// Send times, kept per lane because two subscriptions use the same lease keys.
-    sent_at: [HashMap<LeaseKey, Instant>; Lane::ALL.len()],
-    /// Whether a probe is waiting for its receipt, by lane.
-    has_probe: [bool; Lane::ALL.len()],
+    /// Send times, kept per role because two subscriptions use the same lease keys.
+    sent_at: [HashMap<LeaseKey, Instant>; ROLE_COUNT],
+    /// Whether a probe is waiting for its receipt, by role.
+    has_probe: [bool; ROLE_COUNT],
     /// When the current silence began. `None` while nothing is in flight.
     silent_since: Option<Instant>,
     /// Silence accumulated by earlier batches since the last response.
     earlier_silence: Duration,
-    /// Indexed by lane.
-    sinks: [SinkBackpressure; Lane::ALL.len()],
+    /// Indexed by role.
+    sinks: [SinkBackpressure; ROLE_COUNT],
 }
 
-/// The state that one lane's sink last reported.
+/// The state that one role's sink last reported.
 #[derive(Debug, Default)]
 struct SinkBackpressure {
     is_full: bool,
@@ -44,60 +56,60 @@ struct SinkBackpressure {
 }
 
 impl InFlightBatchTracker {
-    /// Returns a handle to the same state for the sessions of one lane.
-    pub(crate) fn for_lane(&self, lane: Lane) -> Self {
-        Self { state: Arc::clone(&self.state), lane }
+    /// Returns a handle to the same state for the sessions of one role.
+    pub(crate) fn for_role(&self, role: PumpRole) -> Self {
+        Self { state: Arc::clone(&self.state), role }
     }
 
     /// Records that the batch is sent now.
     pub(crate) fn insert(&self, key: LeaseKey) {
         let now = Instant::now();
         let mut state = self.state.lock();
-        state.sent_at[self.lane as usize].insert(key, now);
+        state.sent_at[self.role as usize].insert(key, now);
         state.silent_since.get_or_insert(now);
     }
 
     /// Records that a probe is sent now.
     pub(super) fn insert_probe(&self) {
         let mut state = self.state.lock();
-        state.has_probe[self.lane as usize] = true;
+        state.has_probe[self.role as usize] = true;
         state.silent_since.get_or_insert_with(Instant::now);
     }
 
-    /// Stops waiting for this lane's probes.
+    /// Stops waiting for this role's probes.
     pub(super) fn remove_probes(&self) {
         let mut state = self.state.lock();
-        state.has_probe[self.lane as usize] = false;
+        state.has_probe[self.role as usize] = false;
         state.pause_silence_if_empty();
     }
 
     /// Removes a batch that is no longer in flight. Returns when it was sent.
     pub(crate) fn remove(&self, key: &LeaseKey) -> Option<Instant> {
         let mut state = self.state.lock();
-        let sent_at = state.sent_at[self.lane as usize].remove(key);
+        let sent_at = state.sent_at[self.role as usize].remove(key);
         state.pause_silence_if_empty();
         sent_at
     }
 
-    /// Clears this lane's batches and sink state at the end of a session.
+    /// Clears this role's batches and sink state at the end of a session.
     pub(super) fn end_session(&self) {
         self.record_sink_state(false, Duration::ZERO);
 
         let mut state = self.state.lock();
-        state.sent_at[self.lane as usize].clear();
-        state.has_probe[self.lane as usize] = false;
+        state.sent_at[self.role as usize].clear();
+        state.has_probe[self.role as usize] = false;
         state.pause_silence_if_empty();
     }
 
-    /// Records the state of this lane's sink.
+    /// Records the state of this role's sink.
     pub(super) fn record_sink_state(&self, is_full: bool, usual_pause: Duration) {
-        self.state.lock().sinks[self.lane as usize] =
+        self.state.lock().sinks[self.role as usize] =
             SinkBackpressure { is_full, recovered_stall_duration: usual_pause };
     }
 
-    /// Number of batches in flight in this lane.
-    pub(super) fn len_in_lane(&self) -> usize {
-        self.state.lock().sent_at[self.lane as usize].len()
+    /// Number of batches in flight in this role's session.
+    pub(super) fn len_in_session(&self) -> usize {
+        self.state.lock().sent_at[self.role as usize].len()
     }
 
     /// Resets the silence, because the next hop responded to a batch or is still receiving one over a slow path.
@@ -119,7 +131,7 @@ impl InFlightBatchTracker {
         self.state.lock().is_empty()
     }
 
-    /// Whether the sink of any lane is full.
+    /// Whether the sink of any role is full.
     pub(crate) fn is_any_sink_full(&self) -> bool {
         self.state.lock().sinks.iter().any(|sink| sink.is_full)
     }
@@ -211,8 +223,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_lanes_of_a_link_may_use_the_same_keys() {
         let flight = InFlightBatchTracker::default();
-        let backlog = flight.for_lane(Lane::Backlog);
-        let fresh = flight.for_lane(Lane::Fresh);
+        let backlog = flight.for_role(PumpRole::Backlog);
+        let fresh = flight.for_role(PumpRole::Fresh);
 
         backlog.insert(LeaseKey(0));
         advance(SECOND).await;

@@ -25,7 +25,7 @@ use crate::endpoints::EndpointHealth;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause};
 use crate::log_throttle::LogThrottle;
 use crate::pace::{CatchUpPacer, CatchUpStatus};
-use crate::pump::in_flight::InFlightBatchTracker;
+use crate::pump::in_flight::{InFlightBatchTracker, PumpRole};
 use crate::remote_write::LineConversionOmissions;
 pub use lateness::LATE_AGE;
 use lateness::LinkLagDetector;
@@ -132,7 +132,7 @@ pub struct LinkStatus {
 pub struct LinkWatch {
     inner: Arc<SharedLinkWatch>,
     /// The fresh lane determines the link state, because the backlog lane is not always connected.
-    lane: Lane,
+    role: PumpRole,
 }
 
 struct SharedLinkWatch {
@@ -187,12 +187,18 @@ impl LinkWatch {
             data,
             session_started: Notify::new(),
         });
-        Self { inner, lane: Lane::Fresh }
+        Self { inner, role: PumpRole::Fresh }
     }
 
     /// Returns a handle to the same link for its backlog connection.
     pub fn for_backlog(&self) -> Self {
-        Self { inner: Arc::clone(&self.inner), lane: Lane::Backlog }
+        Self { inner: Arc::clone(&self.inner), role: PumpRole::Backlog }
+    }
+
+    /// Like [`Self::for_backlog`], for the replays of a consumer's own copies, which run beside its backlog lane.
+    #[must_use]
+    pub fn for_own_copies(&self) -> Self {
+        Self { inner: Arc::clone(&self.inner), role: PumpRole::OwnCopies }
     }
 
     /// Sets when the next hop last confirmed a batch before this process started.
@@ -335,7 +341,7 @@ impl LinkWatch {
 
     /// The batches in flight, for the link's pump.
     pub(crate) fn in_flight_tracker(&self) -> InFlightBatchTracker {
-        self.inner.in_flight.for_lane(self.lane)
+        self.inner.in_flight.for_role(self.role)
     }
 
     /// Records that a session was established. `rejects_all` means that the upstream has recently rejected everything.
@@ -343,7 +349,7 @@ impl LinkWatch {
     pub(crate) fn on_connected(&self, rejects_all: bool) {
         let mut data = self.lock_data();
         data.disconnect_log.record_recovery(Instant::now());
-        if self.lane == Lane::Backlog {
+        if self.role != PumpRole::Fresh {
             return;
         }
 
@@ -376,7 +382,7 @@ impl LinkWatch {
 
         let mut data = self.lock_data();
         data.status.fault = Some(error.classify());
-        if self.lane == Lane::Backlog {
+        if self.role != PumpRole::Fresh {
             self.on_backlog_connection_failure(&mut data, message, rejects_all);
             return;
         }
@@ -450,7 +456,7 @@ impl LinkWatch {
 
     /// Records that the link was stopped on request.
     pub(crate) fn on_stopped(&self) {
-        if self.lane == Lane::Backlog {
+        if self.role != PumpRole::Fresh {
             return;
         }
 
@@ -484,7 +490,7 @@ impl LinkWatch {
         let now = self.inner.clock.read();
         data.confirmed_at = Some(now.steady());
 
-        if self.lane == Lane::Backlog {
+        if self.role != PumpRole::Fresh {
             if data.backlog_failures >= BACKLOG_FAILURES_TO_LOG {
                 tracing::info!("link {}: the backlog connection works again", self.name());
             }
@@ -574,7 +580,12 @@ impl LinkWatch {
     fn on_response(&self, data: &mut LinkWatchData) {
         self.in_flight_tracker().remove_probes();
         self.inner.in_flight.reset_silence();
-        data.stall_detector.on_response(self.lane);
+        let lane = if self.role == PumpRole::Fresh {
+            Lane::Fresh
+        } else {
+            Lane::Backlog
+        };
+        data.stall_detector.on_response(lane);
     }
 
     /// Sets the state of a connected link that is not rejecting batches: up, unless it is still stalled.

@@ -271,8 +271,9 @@ impl ConsumerTask {
         let sender = OwnCopySender {
             source: SpoolSource::new(spool.clone(), LinkIndex(index), Lane::Backlog)
                 .with_pacer(watch.catch_up_pacer().clone()),
-            demand: BacklogConnectionTrigger::new(spool.clone(), LinkIndex(index), watch.clone()),
-            watch: watch.for_backlog(),
+            demand: BacklogConnectionTrigger::new(spool.clone(), LinkIndex(index), watch.clone())
+                .without_fallback(),
+            watch: watch.for_own_copies(),
             stop: stop.clone(),
         };
         self.database_connector(network, watch).run_send_job(sender).await

@@ -32,18 +32,31 @@ pub(crate) struct BacklogConnectionTrigger {
     link: LinkWatch,
     /// The number of consecutive attempts that failed while the first connection was up.
     connect_failures: u32,
+    /// Whether the first connection reads the same backlog, and can therefore take over.
+    has_fallback: bool,
 }
 
 impl BacklogConnectionTrigger {
     /// `backlog` is the index of the backlog in `spool`. `link` watches the first connection.
     pub(crate) fn new(spool: SpoolHandle, backlog: LinkIndex, link: LinkWatch) -> Self {
-        Self { spool, backlog, link, connect_failures: 0 }
+        Self {
+            spool,
+            backlog,
+            link,
+            connect_failures: 0,
+            has_fallback: true,
+        }
+    }
+
+    /// For a backlog that only this connection sends. It keeps trying, however often it fails.
+    pub(crate) fn without_fallback(self) -> Self {
+        Self { has_fallback: false, ..self }
     }
 
     /// Records the result of a connection attempt. If the next hop accepts only the first connection, that connection
     /// also carries the backlog.
     fn update_connection_fallback(&mut self, is_connected: bool) {
-        if is_connected || !self.link.has_session() {
+        if is_connected || !self.has_fallback || !self.link.has_session() {
             self.connect_failures = 0;
         } else {
             self.connect_failures += 1;

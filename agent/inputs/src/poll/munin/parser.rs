@@ -28,6 +28,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 const MAX_FUTURE_SECONDS: i64 = 10 * 60;
 /// A counter's last reading expires after this long. Some plugins run only once per day.
 const READING_EXPIRY_SECONDS: i64 = 25 * 3600;
+/// A 32-bit counter wraps at this value.
+const COUNTER_32_RANGE: f64 = 4_294_967_296.0;
 
 /// The latest value of each of a node's metrics. Keyed by name hash, so that long names cost no extra memory.
 #[derive(Debug, Default)]
@@ -75,8 +77,9 @@ pub(crate) struct MuninParser<'a> {
 #[derive(Debug, Clone, Copy, Default)]
 struct MuninFieldConfig {
     kind: MuninFieldType,
-    /// The minimum valid rate.
-    min_rate: Option<f64>,
+    /// The limits of a gauge's value, or of the rate of another type.
+    min: Option<f64>,
+    max: Option<f64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -197,7 +200,8 @@ impl<'a> MuninParser<'a> {
                 self.buffered_bytes += entry_memory_bytes(field, value);
             }
             Some((field, "type")) => self.field_config_mut(field).kind = MuninFieldType::from_name(value),
-            Some((field, "min")) => self.field_config_mut(field).min_rate = value.parse().ok(),
+            Some((field, "min")) => self.field_config_mut(field).min = value.parse().ok(),
+            Some((field, "max")) => self.field_config_mut(field).max = value.parse().ok(),
             _ => {}
         }
 
@@ -307,7 +311,9 @@ impl<'a> MuninParser<'a> {
             && current.value.is_finite();
         // Writing into a String cannot fail.
         if !is_rate {
-            _ = writeln!(self.lines, "{name} {value} {seconds}");
+            if config.kind != MuninFieldType::Gauge || !config.is_out_of_range(current.value) {
+                _ = writeln!(self.lines, "{name} {value} {seconds}");
+            }
         } else if let Some(previous) = previous
             && let Some(rate) = config.rate_per_second(previous, current)
         {
@@ -373,24 +379,44 @@ impl MuninFieldType {
 }
 
 impl MuninFieldConfig {
-    /// Returns the change per second, or `None` after a counter reset.
+    /// Returns the change per second, or `None` where Munin would store an unknown value.
     fn rate_per_second(self, previous: MuninReading, current: MuninReading) -> Option<f64> {
         #[expect(clippy::cast_precision_loss, reason = "the readings are at most a few days apart")]
         let seconds = (current.seconds - previous.seconds) as f64;
-        let growth = if self.kind == MuninFieldType::Absolute {
-            current.value
-        } else {
-            current.value - previous.value
+        let growth = match self.kind {
+            MuninFieldType::Absolute => current.value,
+            MuninFieldType::Counter if current.value < previous.value => {
+                self.wrapped_growth(previous.value, current.value)?
+            }
+            _ => current.value - previous.value,
         };
-        let rate = growth / seconds;
 
-        let min_rate = if self.kind == MuninFieldType::Counter {
-            Some(0.0)
+        let rate = growth / seconds;
+        if rate.is_finite() && !self.is_out_of_range(rate) {
+            Some(rate)
         } else {
-            self.min_rate
+            None
+        }
+    }
+
+    /// The growth of a counter that has decreased, or `None` if it was reset. RRDtool assumes a wrap, and leaves it to `max`
+    /// to discard the spike after a reset. Without `max`, only a growth of less than half the range is plausible.
+    fn wrapped_growth(self, previous: f64, current: f64) -> Option<f64> {
+        let range = if previous < COUNTER_32_RANGE {
+            COUNTER_32_RANGE
+        } else {
+            COUNTER_32_RANGE * COUNTER_32_RANGE
         };
-        let is_valid = rate.is_finite() && min_rate.is_none_or(|min_rate| rate >= min_rate);
-        if is_valid { Some(rate) } else { None }
+        let growth = range - previous + current;
+        if self.max.is_some() || growth < range / 2.0 {
+            Some(growth)
+        } else {
+            None
+        }
+    }
+
+    fn is_out_of_range(self, value: f64) -> bool {
+        self.min.is_some_and(|min| value < min) || self.max.is_some_and(|max| value > max)
     }
 }
 

@@ -153,6 +153,22 @@ fn counters_become_rates_if_wanted() {
     check("DERIVE", [100, 150, 10], &["other.load.c 5 10", "other.load.c -14 20"]);
     check("DERIVE\nc.min 0", [100, 150, 10], &["other.load.c 5 10"]);
     check("ABSOLUTE", [100, 150, 10], &["other.load.c 15 10", "other.load.c 1 20"]);
+
+    check("DERIVE\nc.max 1000", [100, 900_000_015_100, 900_000_015_150], &["other.load.c 5 20"]);
+    check("COUNTER", [4_294_967_196, 4_294_967_246, 10], &["other.load.c 5 10", "other.load.c 6 20"]);
+    check("COUNTER\nc.max 1000", [100, 3_000_000_000, 10], &[]);
+    check("COUNTER\nc.max 500000000", [100, 150, 4], &["other.load.c 5 10", "other.load.c 429496715 20"]);
+    check("COUNTER", [5_000_000_000, 5_000_000_050, 10], &["other.load.c 5 10"]);
+}
+
+#[test]
+fn a_gauge_outside_its_limits_is_unknown() {
+    let responses = [-1, 0, 100, 101].map(|value| format!("g.min 0\ng.max 100\ng.value {value}"));
+    let polls: Vec<_> = (0..).zip(responses.iter().map(String::as_str)).collect();
+
+    for converts_to_rates in [true, false] {
+        assert_eq!(parse_responses(converts_to_rates, &polls), ["other.load.g 0 1", "other.load.g 100 2"]);
+    }
 }
 
 /// The history of `munin-async` may end at different times for each plugin.

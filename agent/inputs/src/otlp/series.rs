@@ -29,6 +29,8 @@ use super::values::{NS_PER_MS, STALE_MARKER_BITS, put_label, to_native_histogram
 
 /// The attributes that become `job` and `instance`.
 const IDENTITY_ATTRIBUTES: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
+/// Without `service.instance.id`, the first of these attributes that is set becomes `instance`.
+const HOST_ATTRIBUTES: [&str; 3] = ["k8s.pod.name", "host.name", "host.id"];
 /// The maximum total size of one point's series.
 const MAX_POINT_SERIES_BYTES: usize = 1 << 20;
 /// The maximum number of points per request that are checked for duplicate paths.
@@ -154,6 +156,7 @@ impl<'a> OtlpSeriesWriter<'a> {
 
     pub(super) fn begin_resource(&mut self, resource: ResourceAttributes) {
         let [namespace, name, instance] = IDENTITY_ATTRIBUTES.map(|key| resource.get(key).cloned());
+        let has_instance = instance.as_ref().is_some_and(|instance| !instance.is_empty());
         let job = match (namespace, name) {
             (Some(namespace), Some(name)) => Some(format!("{namespace}/{name}")),
             (_, name) => name,
@@ -171,18 +174,43 @@ impl<'a> OtlpSeriesWriter<'a> {
 
         self.promoted_attributes = resource
             .iter()
-            .filter(|(key, _)| {
-                self.settings
-                    .promoted
-                    .iter()
-                    .any(|name| refers_to_attribute(name, key))
-            })
+            .filter(|(key, _)| self.is_promoted(key))
             .map(|(key, value)| self.attribute_translator.translate(key.clone(), value.clone()))
             .collect();
+
+        // A point's own `instance` attribute takes precedence over the host, as it does over a promoted attribute.
+        if !has_instance && let Some(host) = self.find_unpromoted_host(&resource) {
+            let instance = self.attribute_translator.translate("instance".to_owned(), host);
+            self.promoted_attributes.push(instance);
+        }
 
         self.sampled_series = ResourceSeriesSketch::default();
         self.resource = resource;
         self.time_range_ms = None;
+    }
+
+    fn is_promoted(&self, key: &str) -> bool {
+        self.settings
+            .promoted
+            .iter()
+            .any(|name| refers_to_attribute(name, key))
+    }
+
+    /// The host of `resource`, if nothing else distinguishes its series from those of other hosts. A path template decides
+    /// that for itself.
+    fn find_unpromoted_host(&self, resource: &ResourceAttributes) -> Option<String> {
+        let (key, host) = HOST_ATTRIBUTES
+            .into_iter()
+            .find_map(|key| Some((key, resource.get(key).filter(|host| !host.is_empty())?)))?;
+        if self.is_promoted(key) || self.has_path_template() {
+            return None;
+        }
+
+        // A pod's name is unique only within its namespace.
+        match resource.get("k8s.namespace.name") {
+            Some(namespace) if key == "k8s.pod.name" => Some(format!("{namespace}/{host}")),
+            _ => Some(host.clone()),
+        }
     }
 
     pub(super) fn begin_metric(

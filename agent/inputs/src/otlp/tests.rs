@@ -137,6 +137,26 @@ fn each_kind_has_the_series_of_prometheus() {
 }
 
 #[test]
+fn hosts_without_an_instance_id_get_a_series_each() {
+    for (attributes, expected_instance) in [
+        (&[("host.id", "7"), ("host.name", "web1")][..], "web1"),
+        (&[("host.name", "node1"), ("k8s.pod.name", "shop-a")], "shop-a"),
+        (&[("k8s.namespace.name", "eu"), ("k8s.pod.name", "db-0")], "eu/db-0"),
+        (&[("host.name", "web1"), ("service.instance.id", "a")], "a"),
+    ] {
+        let attributes: Vec<_> = attributes
+            .iter()
+            .map(|(key, value)| json_attribute(key, value))
+            .collect();
+        let scope = json!({ "metrics": [json_metric("gauge", json!({ "asInt": 1 }))] });
+        let request = json!({ "resourceMetrics": [{ "resource": { "attributes": attributes }, "scopeMetrics": [scope] }] });
+
+        let series = translate_json(&request.to_string(), "prometheus");
+        assert_eq!(series[0], format!("cart_wait_seconds;instance={expected_instance} 1"));
+    }
+}
+
+#[test]
 fn a_template_creates_paths() {
     let suffixes = [
         "http_route._a 7",

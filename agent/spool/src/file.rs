@@ -11,7 +11,7 @@ pub(super) mod wal;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use forwarder::WallTime;
@@ -36,6 +36,10 @@ pub const CONTROL_SOCKET: &str = "control.sock";
 const MAX_WAL_GROWTH_BYTES: u64 = 32 * 1024 * 1024;
 /// The file that is about to replace a corrupt database.
 const REPLACEMENT_FILE: &str = "spool.db.replacement";
+/// A spool that was found in the place of the open one has this prefix until its backlog is merged.
+pub(super) const UNMERGED_PREFIX: &str = "spool.db.unmerged-";
+/// The prefix of such a file afterwards, and of any other file that was found there.
+pub(super) const REPLACED_PREFIX: &str = "spool.db.replaced-";
 /// The unit of `st_blocks`, regardless of the file system's block size.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -217,6 +221,7 @@ impl SpoolDirectory {
         lock.set_len(pid_line.len() as u64)
             .map_err(|cause| SpoolOpenError::from_io(&path, cause))?;
 
+        deny_access_to_others(dir);
         Ok(Self {
             dir: dir.to_owned(),
             database: None,
@@ -339,14 +344,17 @@ impl SpoolDirectory {
         Ok(new_path)
     }
 
-    /// Moves `new_path` to the database path and opens it. Any existing file is kept under another name.
+    /// Moves `new_path` to the database path and opens it. Any existing file is kept under another name, and
+    /// waits to be merged if it is a spool.
     pub(super) fn restore_database(
         &mut self,
         new_path: &Path,
         now: WallTime,
     ) -> Result<Connection, SpoolOpenError> {
         let path = self.database_path();
-        let backup_path = self.dir.join(format!("{DATABASE_FILE}.replaced-{}", now.0));
+        let is_spool = existing_database_path(&self.dir).is_ok();
+        let prefix = if is_spool { UNMERGED_PREFIX } else { REPLACED_PREFIX };
+        let backup_path = self.dir.join(format!("{prefix}{}", now.0));
         for suffix in ["", "-wal", "-shm"] {
             drop(fs::rename(with_suffix(&path, suffix), with_suffix(&backup_path, suffix)));
         }
@@ -488,6 +496,19 @@ impl SpoolDirectory {
         durable::sync_parent_dirs(&self.dir).map_err(|cause| SpoolOpenError::from_io(&self.dir, cause))?;
         fs::rename(from, to).map_err(|cause| SpoolOpenError::from_io(to, cause))?;
         fsync_path(&self.dir)
+    }
+}
+
+/// Makes the spool files in `dir` private, whatever the umask of the process that has created them.
+fn deny_access_to_others(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_name().as_encoded_bytes().starts_with(b"spool.")
+            && let Ok(metadata) = entry.metadata()
+            && metadata.mode() & 0o007 != 0
+        {
+            // Only the owner may change the mode.
+            drop(fs::set_permissions(entry.path(), fs::Permissions::from_mode(metadata.mode() & 0o770)));
+        }
     }
 }
 

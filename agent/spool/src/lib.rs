@@ -70,6 +70,7 @@ mod ids;
 mod inspect;
 mod leases;
 mod maintenance;
+mod merge;
 mod peer_batch;
 mod raw_batch;
 mod replay;
@@ -109,7 +110,7 @@ pub use error::{SpoolClosedError, SpoolError, SpoolReadError};
 use file::SpoolDirectory;
 pub use file::SpoolOpenError;
 use file::reserve::DiskReserve;
-pub use file::reserve::disk_free_bytes;
+pub use file::reserve::{disk_free_bytes, memory_file_system};
 pub use file::{CONTROL_SOCKET, has_database, is_spool_locked};
 pub use global_batch_id::GlobalBatchId;
 pub use handle::commit::{CommitError, SessionCommitChain, SharedCommitResult};
@@ -235,6 +236,8 @@ struct VolatileSpoolState {
     corrupt_batches: BTreeSet<BatchRowId>,
     replays: ReplayQueue,
     ack_tracker: EndToEndAckTracker,
+    /// The other spool files whose backlogs are being merged into this one.
+    merges: Vec<merge::SpoolMerge>,
 }
 
 /// A configured link: its id, its leases, and the retries of its set-aside batches.
@@ -337,6 +340,7 @@ impl Spool {
         let InitializedDatabase { db, links, table_cache } = database;
         let mut in_memory = VolatileSpoolState {
             replays: ReplayQueue::load(&config.dir),
+            merges: merge::SpoolMerge::open_all(&config),
             ..VolatileSpoolState::default()
         };
         in_memory.replays.resume(table_cache.next_id.previous());

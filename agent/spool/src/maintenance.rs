@@ -20,6 +20,7 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::freshness::LaneBorderTracker;
 use crate::maintenance::aside::SetAsideRequeue;
 use crate::maintenance::expiry::unexpired_timestamps;
+use crate::merge::SpoolMerge;
 use crate::salvage::MAX_SLICE_BYTES;
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
@@ -87,7 +88,7 @@ impl SpoolMaintenanceState {
 }
 
 impl Spool {
-    /// Runs one slice of background work between commands: acknowledgements, reclaiming space, replay, salvage, or compaction.
+    /// Runs one slice of background work between commands: acknowledgements, reclaiming space, merge, replay, salvage, or compaction.
     /// Returns whether more work is ready.
     pub(crate) fn run_background_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
         // A fast producer could fill a small spool between two ticks.
@@ -102,7 +103,7 @@ impl Spool {
             return Ok(true);
         }
 
-        if self.run_replay_step(now)? {
+        if self.run_merge_step(now)? || self.run_replay_step(now)? {
             return Ok(true);
         }
 
@@ -257,10 +258,11 @@ impl Spool {
         self.db = Connection::open_in_memory()?;
         let db = self.disk.file.restore_database(&copy, now)?;
         self.switch_database(db)?;
+        self.in_memory.merges = SpoolMerge::open_all(&self.config);
 
         tracing::error!(
             file = %path.display(),
-            "the spool file was deleted or replaced while the agent was running; it has been recreated, and nothing is lost"
+            "the spool file was deleted or replaced while the agent was running; it has been recreated with all the metrics that it held"
         );
         Ok(())
     }

@@ -340,6 +340,7 @@ impl Spool {
                 report.keeps_order = !link_config.fresh_first;
                 report.max_backlog_bytes = self.max_link_bytes(index);
                 report.max_age = link_config.max_age;
+                report.backlog.lines += self.unmerged_lines(&report.name);
                 self.add_runtime_state(report, link)?;
             }
         }

@@ -139,10 +139,10 @@ impl BacklogScan {
 
 impl Spool {
     /// Starts scanning the unsent batches of `backlog`. Orphaned batches are included, because a command may move them
-    /// into it. `None` if there is no such backlog or a salvage is in progress.
+    /// into it. `None` if there is no such backlog or a salvage or merge is in progress.
     pub fn begin_backlog_scan(&self, backlog: &str) -> Result<Option<BacklogScan>, SpoolError> {
         let links = links::read_all(&self.db)?;
-        if !self.table_cache.salvages.is_empty() {
+        if !self.table_cache.salvages.is_empty() || !self.in_memory.merges.is_empty() {
             return Ok(None);
         }
         let Some(owner) = links.iter().find(|link| link.name == backlog) else {

@@ -210,6 +210,10 @@ fn cause_and_remedy(loss: &LossEntry) -> (&str, &'static str) {
             "add the readers of the queue to the topology, and remove `encoding` from the link; `packetboat status` \
              shows whether it has fallen back to text",
         ),
+        Some(DropReason::Unmerged) => (
+            "left in a spool file that appeared after the start",
+            "mount the spool's disk before the agent starts; the log names the file, which still has these metrics",
+        ),
         None => (&loss.reason, "`packetboat outages` lists every loss"),
     }
 }

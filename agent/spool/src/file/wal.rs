@@ -37,7 +37,7 @@ impl WalFiles {
 
     fn open_or_create(database: &Path) -> io::Result<Self> {
         let mut options = File::options();
-        options.write(true).create(true).truncate(false).mode(0o644);
+        options.write(true).create(true).truncate(false).mode(0o640);
         let files = Self {
             wal: options.open(with_suffix(database, "-wal"))?,
             index: options.open(with_suffix(database, "-shm"))?,

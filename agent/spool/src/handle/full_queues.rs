@@ -1,6 +1,9 @@
 //! Reports to senders which queues are full. Senders identify a queue by name, because a reload may change its index.
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::Spool;
 
@@ -40,6 +43,8 @@ pub struct FullQueues {
     names: Arc<[String]>,
     is_full: Arc<[bool]>,
     cause: SpoolFullCause,
+    /// When the state last changed while a queue was full.
+    last_full_at: Option<Instant>,
 }
 
 impl FullQueues {
@@ -49,6 +54,7 @@ impl FullQueues {
             names,
             is_full: spool.full_queues(),
             cause: SpoolFullCause::from_spool(spool),
+            last_full_at: None,
         }
     }
 
@@ -59,9 +65,21 @@ impl FullQueues {
             || self.cause != SpoolFullCause::from_spool(spool)
             || !self.names.iter().eq(names);
         if has_changed {
-            *self = Self::from_spool(spool);
+            let last_full_at = if self.is_full.contains(&true) {
+                Some(Instant::now())
+            } else {
+                self.last_full_at
+            };
+            *self = Self { last_full_at, ..Self::from_spool(spool) };
         }
         has_changed
+    }
+
+    /// Whether the lines that arrive now may have been waiting for free space.
+    pub fn was_recently_full(&self) -> bool {
+        const TIME_TO_READ_WAITING_LINES: Duration = Duration::from_secs(10);
+        self.last_full_at
+            .is_some_and(|time| time.elapsed() < TIME_TO_READ_WAITING_LINES)
     }
 
     /// The current index of a queue. `None` if the spool has no such queue.

@@ -303,3 +303,19 @@ pub(crate) fn first_batch_in_state(
         .query_row((link, state, rows.start(), rows.end()), |row| row.get(0))
         .optional()
 }
+
+/// The number of lines that `link` has in `state` from the batch `first` on, and when they were accepted. Unlike the tallies, it reads every row.
+pub(crate) fn count_lines_in_state(
+    db: &Connection,
+    link: LinkRowId,
+    state: BatchDeliveryState,
+    first: BatchRowId,
+) -> Result<Option<(i64, TimeRange)>, rusqlite::Error> {
+    let sql = "SELECT sum(lines), min(accepted_first_ms), max(accepted_last_ms)
+               FROM delivery JOIN batch ON batch.id = delivery.batch
+               WHERE link = ?1 AND state = ?2 AND delivery.batch >= ?3 GROUP BY link";
+    db.query_row(sql, (link, state, first), |row| {
+        Ok((row.get(0)?, TimeRange { first: WallTime(row.get(1)?), last: WallTime(row.get(2)?) }))
+    })
+    .optional()
+}

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::Batch;
 use forwarder::batch::{SLOT_SECONDS, count_metrics, name_and_timestamp};
 use forwarder::{TimeRange, WallTime, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
@@ -243,6 +244,17 @@ pub(crate) fn oldest_unpinned(
     Ok(oldest)
 }
 
+/// The first held batch of `link` that was confirmed within `window` of its last confirmation.
+pub(crate) fn first_of_last_deliveries(
+    db: &Connection,
+    link: LinkRowId,
+    window_ms: i64,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
+    let sql = "SELECT min(batch) FROM delivery WHERE link = ?1 AND state = ?2
+               AND confirmed_ms >= (SELECT max(confirmed_ms) FROM delivery WHERE link = ?1 AND state = ?2) - ?3";
+    db.query_row(sql, (link, BatchDeliveryState::Held, window_ms), |row| row.get(0))
+}
+
 /// Reads the batch of `delivery`. Returns `None` if it is corrupt.
 pub(crate) fn read_content(
     db: &Connection,
@@ -252,20 +264,21 @@ pub(crate) fn read_content(
 ) -> Result<Option<ReplayCopy>, rusqlite::Error> {
     let result =
         leased_batch::read_single_batch(db, names, bodies, delivery.link, delivery.state, delivery.batch);
-    let Some(batch) = result.optional()?.flatten() else {
-        return Ok(None);
-    };
+    Ok(result.optional()?.flatten().and_then(ReplayCopy::from_batch))
+}
 
-    let mut content = Vec::new();
-    if batch.append_content(&mut content).is_err() {
-        return Ok(None);
+impl ReplayCopy {
+    /// `None` if the batch is corrupt.
+    pub(crate) fn from_batch(batch: Batch) -> Option<Self> {
+        let mut content = Vec::new();
+        batch.append_content(&mut content).ok()?;
+
+        let hops = match batch.origin {
+            Some(origin) if !origin.hops.is_empty() => Some(origin.hops.join(",").into()),
+            _ => None,
+        };
+        Some(Self { hops, content })
     }
-
-    let hops = match batch.origin {
-        Some(origin) if !origin.hops.is_empty() => Some(origin.hops.join(",").into()),
-        _ => None,
-    };
-    Ok(Some(ReplayCopy { hops, content }))
 }
 
 /// The number of metrics in a batch's `content` whose names match.

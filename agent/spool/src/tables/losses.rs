@@ -57,6 +57,8 @@ pub enum DropReason {
     AtBroker,
     /// A link sent them as text, which cannot carry the buckets of a native histogram or very long labels.
     SentAsText,
+    /// They are in a spool file that was found in the place of the open one, and could not be merged.
+    Unmerged,
 }
 
 impl DropReason {
@@ -71,13 +73,14 @@ impl DropReason {
     ];
 
     /// Every reason for which a node loses metrics that belong to no link.
-    pub const NODE_REASONS: [Self; 7] = [
+    pub const NODE_REASONS: [Self; 8] = [
         Self::SpoolFull,
         Self::UdpBuffer,
         Self::Refused,
         Self::Drained,
         Self::AtBroker,
         Self::SentAsText,
+        Self::Unmerged,
         Self::Corrupt,
     ];
 

@@ -161,6 +161,69 @@ fn a_deleted_file_is_written_again() {
 }
 
 #[test]
+fn the_backlog_on_a_disk_that_is_mounted_late_is_merged_even_across_a_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let [dir, disk, hidden] = ["spool", "disk", "hidden"].map(|name| root.path().join(name));
+    let mut real_spool = Spool::open(one_link_config(&disk), WallTime(0)).unwrap();
+    let old_lines: Vec<_> = (0..300).map(super::faults::incompressible_lines).collect();
+    for lines in &old_lines {
+        append_text(&mut real_spool, lines);
+    }
+    drop(real_spool);
+
+    let mut spool = Spool::open(one_link_config(&dir), WallTime(0)).unwrap();
+    append_text(&mut spool, "new 1 1\n");
+    fs::rename(&dir, hidden).unwrap();
+    fs::rename(disk, &dir).unwrap();
+    spool.tick(clock_at(7), || false).unwrap();
+    assert!(spool.run_merge_step(WallTime(7)).unwrap());
+    assert!(spool.unmerged_lines("eu") > 0);
+    assert_eq!(spool.report().unwrap().backlog_lines(), 60_001);
+    assert!(spool.begin_backlog_scan("eu").unwrap().is_none());
+    drop(spool);
+
+    let mut spool = Spool::open(one_link_config(&dir), WallTime(0)).unwrap();
+    run_background_work(&mut spool);
+    let mut lines = Vec::new();
+    for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
+        lease.batch.append_lines(&mut lines).unwrap();
+    }
+    assert!(String::from_utf8(lines).unwrap() == format!("new 1 1\n{}", old_lines.concat()));
+    assert_eq!(spool.losses(WallTime::MIN).unwrap(), []);
+    assert!(dir.join("spool.db.replaced-7").exists());
+}
+
+#[test]
+fn a_renamed_link_inherits_a_found_backlog() {
+    let [dir, other_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut other =
+        Spool::open(SpoolConfig::with_one_link(other_dir.path(), "us-east", "old"), WallTime(0)).unwrap();
+    append_text(&mut other, "a 1 1\n");
+    drop(other);
+
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    fs::rename(other_dir.path().join("spool.db"), dir.path().join("spool.db.unmerged-7")).unwrap();
+    drop(spool);
+    spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    run_background_work(&mut spool);
+
+    assert_eq!(spool.report().unwrap().backlog_lines(), 1);
+    assert_eq!(spool.losses(WallTime::MIN).unwrap(), []);
+}
+
+#[test]
+fn a_found_spool_that_cannot_be_read_is_listed_as_a_loss_and_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("spool.db.unmerged-7"), [0xa5; 4096]).unwrap();
+
+    let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+    run_background_work(&mut spool);
+
+    assert_eq!(spool.losses(WallTime::MIN).unwrap()[0].reason, "unmerged");
+    assert!(dir.path().join("spool.db.replaced-7").exists());
+}
+
+#[test]
 fn a_deleted_directory_is_locked_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();

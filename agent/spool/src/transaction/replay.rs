@@ -39,10 +39,23 @@ impl SpoolTransaction<'_> {
         sequence: &mut ReplaySeqAllocator,
         now: WallTime,
     ) -> Result<BatchRowId, rusqlite::Error> {
+        let id = self.append_copy(link, copy, TimeRange::from_instant(now), sequence)?;
+        held::mark_as_requeued(self.tx, self.links[link].id, id, Some(original), now)?;
+        Ok(id)
+    }
+
+    /// Queues `copy` in the backlog lane of `link` alone, and returns its id.
+    pub(crate) fn append_copy(
+        &mut self,
+        link: LinkIndex,
+        copy: &ReplayCopy,
+        accepted_at: TimeRange,
+        sequence: &mut ReplaySeqAllocator,
+    ) -> Result<BatchRowId, rusqlite::Error> {
         // The cache would offer the batch to all links of its link set.
         self.effects.batches_to_cache = None;
 
-        let batch = RawBatch::from_content(copy.content.clone(), TimeRange::from_instant(now));
+        let batch = RawBatch::from_content(copy.content.clone(), accepted_at);
         let sealed = batch.seal(self.config.first_link_set_containing(link));
         let identity = BatchIdentity {
             hops: copy.hops.as_deref(),
@@ -52,7 +65,6 @@ impl SpoolTransaction<'_> {
         let id = self.effects.next_id;
         self.effects.backlog_lane_rows.push(id..=id);
         self.append_for_links(&[link], &sealed, identity)?;
-        held::mark_as_requeued(self.tx, self.links[link].id, id, Some(original), now)?;
         Ok(id)
     }
 

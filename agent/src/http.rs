@@ -3,6 +3,7 @@
 
 mod coalescer;
 mod connections;
+mod host_check;
 mod page;
 mod server;
 
@@ -91,6 +92,11 @@ pub(crate) fn status_router(
             )
         })
         .with_state(Arc::new(state))
+}
+
+/// Restricts the `Host` headers that a `router` on loopback accepts. `own_host` is the node's host in the topology.
+pub(crate) fn with_host_check(router: Router, own_host: Option<Arc<str>>) -> Router {
+    router.layer(axum::middleware::from_fn_with_state(own_host, host_check::reject_foreign_host))
 }
 
 async fn serve_metrics(State(state): State<Arc<StatusServerState>>) -> Result<Response, InternalServerError> {

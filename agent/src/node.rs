@@ -32,6 +32,9 @@ mod tls_tests;
 pub(crate) mod watermark_file;
 pub(crate) mod watermark_updater;
 
+use rustix::fs::Mode;
+use rustix::process::umask;
+use status::carbon::RecentCarbonDrops;
 use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
@@ -76,6 +79,9 @@ pub(crate) async fn run(
     mut store: SocketStore,
     stop: CancellationToken,
 ) -> Result<()> {
+    // Metrics reveal a lot about a host, so other users must not read the node's files.
+    umask(umask(Mode::RWXO) | Mode::RWXO);
+
     let setup = heap::reallocate_and_trim(setup);
     let admin_state = if setup.is_agent() {
         AdminStateStore::load(&setup.spool.dir).await
@@ -284,6 +290,16 @@ impl RunningNode {
         });
         let certificate_check = maintenance::watch_next_hop_certificates(monitor.clone(), clock.clone());
         tasks.spawn_cancellable("the next hop certificate check", certificate_check);
+        let listeners = self.setup.listen.ports.iter().map(|&(_, address)| address).collect();
+        let loop_check = maintenance::watch_for_links_to_self(monitor.clone(), listeners, intake.clone());
+        tasks.spawn_cancellable("the loop check", loop_check);
+
+        if self.setup.is_agent()
+            && !self.setup.is_demo
+            && let Some(file_system) = spool::memory_file_system(spool_dir)
+        {
+            monitor.set_memory_file_system(file_system);
+        }
 
         let updater = WatermarkUpdater::new(&self.context, monitor.clone());
         tasks.spawn("the watermark updater", |stop| {
@@ -307,7 +323,22 @@ impl RunningNode {
         tasks.spawn_cancellable("the carbon counters", async move {
             let find_long_names =
                 || long_names::find_long_names(&context.intake, &context.delivery.watermarks, &query_config);
-            carbon.poll_forever(context.clock.clone(), find_long_names).await
+            let list_drops = |drops: &RecentCarbonDrops| {
+                if let Some(cause) = drops.unreplayed_cause() {
+                    let replays = &context.delivery.replays;
+                    let now = context.clock.now();
+                    replays.list_carbon_drops(
+                        &drops.instance_list(),
+                        cause,
+                        &drops.describe(),
+                        drops.range(),
+                        now,
+                    );
+                }
+            };
+            carbon
+                .poll_forever(context.clock.clone(), find_long_names, list_drops)
+                .await
         });
 
         let control_context = ControlSocketContext {

@@ -125,6 +125,7 @@ groups:
       #   1. the next hop at which the writer's link fails, which for a consumer may be its broker
       #   2. the database, if the writers name no next hop, as while they are connecting
       #   3. the writers, if all are down
+      # A carbon that has been silent behind a relay for three minutes is a fault of its database too.
       - record: job_instance_database:packetboat_database_fault:info
         expr: >-
           group without () (
@@ -138,6 +139,8 @@ groups:
           )
           and on (mesh, database) max_over_time(mesh_database:packetboat_writer:up[2m]) == 0
           and on (mesh, database) mesh_database:packetboat_writer:up offset 2m == 0
+          or on (job, instance, database) label_replace(job_instance_database:packetboat_writer:up * 0 + 1, "at_fault", "$1", "database", "(.+)")
+            and on (job, instance, database) packetboat_carbon_silent == 1
 
       # A database outage, from its first sign until the sites have had two minutes to reconnect.
       - record: mesh_database:packetboat_database_outage:info

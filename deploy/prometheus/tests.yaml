@@ -900,6 +900,22 @@ tests:
           - { labels: '{alertname="PacketboatCarbonDropping", node="edge"}', value: 1 }
       - { eval_time: 12m, expr: *firing }
 
+  - name: carbon is down behind a relay
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'packetboat_link_up{instance="a:9613", to="out"}', values: 1x69 }
+      - { series: 'packetboat_link_database_info{instance="a:9613", to="out", database="relay:2003"}', values: 1x69 }
+      - { series: 'packetboat_carbon_silent{instance="a:9613", database="relay:2003"}', values: _x10 1x29 stale }
+      - { series: 'packetboat_carbon_counters_missing{instance="a:9613", address="web:80"}', values: 0x9 1x29 0x29 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: *firing }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: [{ labels: '{alertname="PacketboatDatabaseUnreached", node="edge"}', value: 1 }]
+      - { eval_time: 69m, expr: *firing }
+
   - name: carbon stops writing its counters
     interval: 1m
     input_series:

@@ -5,6 +5,7 @@
 
 mod dns;
 pub(crate) mod kernel;
+mod own_address;
 pub mod passcode;
 pub(crate) mod path;
 mod path_meter;
@@ -26,7 +27,8 @@ use crate::duration::RoundedDuration;
 use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::tls::TlsStream;
 pub use dns::wait_for_dns_change;
-pub use kernel::TcpState;
+pub use kernel::{TcpState, is_send_queue_hidden};
+pub use own_address::find_own_listener;
 pub use path::{SendProgressCallback, has_sent_within};
 pub(crate) use path_meter::MeteredConnection;
 pub use path_meter::{PathMeter, PathQuality};

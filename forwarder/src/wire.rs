@@ -47,8 +47,9 @@ pub use releases::{CAPABILITIES, CAPABILITIES_HEADER, UPGRADE_REMEDY, is_unsuppo
 pub use sender_status::{MAX_HEALTH_REPORT_BYTES, OwnStatusFeed, SenderBacklog, SenderStatus};
 pub(crate) use watermark::SEND_SEQ_HEADER;
 pub use watermark::{
-    MAX_SEND_SEQ, MAX_WATERMARK_BYTES, OutgoingWatermarkFeed, SendSeq, SendSeqCounter, WATERMARK_CAPABILITY,
-    WATERMARK_HEADER, WatermarkMessages, decode_watermark_header, encode_watermark_header,
+    FILLER_HEADER, MAX_SEND_SEQ, MAX_WATERMARK_BYTES, OutgoingWatermarkFeed, SendSeq, SendSeqCounter,
+    WATERMARK_CAPABILITY, WATERMARK_HEADER, WatermarkMessages, decode_watermark_header,
+    encode_watermark_header,
 };
 
 /// The version of this wire format.

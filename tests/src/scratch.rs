@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+
 /// A temporary directory, deleted on drop. If the test fails, the directory is kept and its path is printed to stderr.
 #[derive(Debug)]
 pub struct ScratchDir(Option<TempDir>);
@@ -12,9 +14,15 @@ pub struct ScratchDir(Option<TempDir>);
 impl ScratchDir {
     /// Creates a directory whose name contains `name`.
     pub fn new(name: &str) -> Self {
+        // An agent warns about a spool that is only in memory.
+        let mut parent = std::env::temp_dir();
+        if rustix::fs::statfs(&parent).is_ok_and(|disk| disk.f_type == TMPFS_MAGIC) {
+            parent = PathBuf::from("/var/tmp");
+        }
+
         let dir = tempfile::Builder::new()
             .prefix(&format!("packetboat-{name}-"))
-            .tempdir()
+            .tempdir_in(parent)
             .expect("a temporary folder can be made");
         Self(Some(dir))
     }

@@ -10,7 +10,7 @@ mesh: acme
 
 brokers:
   eu:
-    urls: [stomp://mq1.eu.example.net]          # the default port is 61613
+    urls: [stomp+tls://mq1.eu.example.net]      # the default port is 61614
     login: packetboat
     passcode_file: /etc/packetboat/eu.passcode
 

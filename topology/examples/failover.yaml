@@ -13,8 +13,8 @@ brokers:
   eu:
     # Each connection attempt tries the brokers in order. The second is used only if the first fails.
     urls:
-      - stomp://mq1.eu.example.net:61613
-      - stomp://mq2.eu.example.net:61613
+      - stomp+tls://mq1.eu.example.net
+      - stomp+tls://mq2.eu.example.net
     vhost: /                        # RabbitMQ's default virtual host
     login: packetboat
     # The passcode is the first line of this file, which is read on every connection attempt. The file should be owned

@@ -11,7 +11,7 @@ mesh: acme
 
 brokers:
   eu:
-    urls: [stomp://mq1.eu.example.net:61613]
+    urls: [stomp+tls://mq1.eu.example.net]
 
 agents:
   edge:

@@ -18,8 +18,8 @@ x-agent: &agent
 brokers:
   us:
     urls:
-      - stomp://mq1.us.example.net:61613
-      - stomp://mq2.us.example.net:61613
+      - stomp+tls://mq1.us.example.net
+      - stomp+tls://mq2.us.example.net
     login: packetboat
     passcode_file: /etc/packetboat/us.passcode
     headers:                        # a RabbitMQ quorum queue, which survives the loss of a host
@@ -27,16 +27,16 @@ brokers:
       subscribe: { x-queue-type: quorum }
   eu:
     urls:
-      - stomp://mq1.eu.example.net:61613
-      - stomp://mq2.eu.example.net:61613
-      - "stomp://[2001:db8:e::61]:61613"        # an IPv6 address needs brackets, and YAML needs quotes
+      - stomp+tls://mq1.eu.example.net
+      - stomp+tls://mq2.eu.example.net
+      - "stomp+tls://[2001:db8:e::61]"        # an IPv6 address needs brackets, and YAML needs quotes
     login: packetboat
     passcode_file: /etc/packetboat/eu.passcode
     headers:
       send: { x-queue-type: quorum }
       subscribe: { x-queue-type: quorum }
   ap:
-    urls: [stomp://mq1.ap.example.net:61613]
+    urls: [stomp+tls://mq1.ap.example.net]
     login: packetboat
     passcode_file: /etc/packetboat/ap.passcode
 

@@ -68,6 +68,14 @@ impl<'m> OutboundServerSettings<'m> {
         }
     }
 
+    /// The addresses to which a link connects without a proxy. Empty for a poll target, which may be the node itself.
+    pub fn direct_link_endpoints(&self) -> &[Endpoint] {
+        if self.proxy().is_some() || matches!(self, OutboundServerSettings::PollTarget(_)) {
+            return &[];
+        }
+        self.endpoints()
+    }
+
     /// The addresses that the node may connect to.
     pub fn endpoints(&self) -> &[Endpoint] {
         match self {

@@ -58,6 +58,7 @@
 mod aggregate_warnings;
 pub mod catch_up;
 mod check;
+mod cleartext_warnings;
 mod competing_consumers;
 mod dead_rules;
 mod diagnostic;

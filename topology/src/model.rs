@@ -31,6 +31,7 @@ mod rule;
 mod shard_link;
 mod succession;
 mod upstream;
+mod url;
 mod view;
 
 use std::fmt;
@@ -79,6 +80,7 @@ pub use rule::{Rule, RuleAction, RuleOutcome, apply_rules, apply_rules_uncompile
 pub use shard_link::ShardLinkName;
 pub use succession::{BacklogSuccessor, NewBacklog, OldBacklog, find_successors};
 pub use upstream::*;
+pub use url::*;
 pub use view::NodeMeshContext;
 
 /// Maximum line length in bytes, excluding the LF.
@@ -304,7 +306,9 @@ impl fmt::Display for PollTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Munin { node, .. } => node.fmt(f),
-            Self::Prometheus(ExporterScrapeSettings { url, .. }) => url.fmt(f),
+            Self::Prometheus(ExporterScrapeSettings { url, instance, .. }) => {
+                write!(f, "{url}{}", instance.find('#').map_or("", |start| &instance[start..]))
+            }
         }
     }
 }

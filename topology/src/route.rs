@@ -49,7 +49,7 @@ pub struct RouteHop<'m> {
     pub from: MetricRouteWaypoint<'m>,
     /// How the metric travels.
     pub kind: HopKind<'m>,
-    /// The possible next stops. A metric goes to one of them, chosen by failover or in turn.
+    /// The possible next stops. A metric goes to one of them, chosen by failover.
     pub to: Vec<MetricRouteWaypoint<'m>>,
     /// The new metric name, if the link's rules change it.
     pub new_name: Option<String>,

@@ -135,6 +135,28 @@ pub fn parse_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// The optional settings of a generated broker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StarterBrokerOptions {
+    /// The virtual host.
+    pub vhost: Option<String>,
+    /// Whether somebody else runs the broker.
+    pub is_external: bool,
+}
+
+impl StarterBrokerOptions {
+    fn render(&self) -> String {
+        let mut text = String::new();
+        if let Some(vhost) = &self.vhost {
+            text += &format!("    vhost: {}\n", quote_yaml(vhost));
+        }
+        if self.is_external {
+            text += "    external: true # somebody else runs it, and issues the credentials\n";
+        }
+        text
+    }
+}
+
 /// The options for a starter topology.
 #[derive(Debug, Clone)]
 pub struct StarterTopologyOptions {
@@ -146,6 +168,8 @@ pub struct StarterTopologyOptions {
     pub next_hop: StarterNextHop,
     /// The user at the next hop.
     pub login: Option<String>,
+    /// The settings of the next hop, if it is a broker.
+    pub broker_options: StarterBrokerOptions,
     /// The database that a consumer writes the broker's metrics to.
     pub consumer_database: Option<StarterNextHop>,
     /// Whether other hosts may send metrics.
@@ -210,6 +234,7 @@ impl StarterTopologyOptions {
 
         let url = quote_yaml(&self.next_hop.url);
         let login = self.render_login(local_host, "    ");
+        let options = self.broker_options.render();
 
         format!(
             "
@@ -217,7 +242,7 @@ brokers:
   # A STOMP broker, such as RabbitMQ, ActiveMQ or Artemis. It queues the metrics in /queue/graphite.
   {BROKER_NAME}:
     urls: [{url}]
-{login}"
+{options}{login}"
         )
     }
 
@@ -279,6 +304,11 @@ agents:
 
     fn render_forward(&self, local_host: StarterTopologyHost<'_>) -> String {
         match self.next_hop.protocol {
+            NextHopProtocol::Stomp if self.broker_options.is_external => {
+                format!(
+                    "      to: {BROKER_NAME}\n      encoding: plain # remove this once no other program reads the queue\n"
+                )
+            }
             NextHopProtocol::Stomp => format!("      to: {BROKER_NAME}\n"),
             NextHopProtocol::Graphite | NextHopProtocol::Prometheus => format!(
                 "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",
@@ -347,6 +377,7 @@ mod tests {
             agent: "a".into(),
             next_hop: to,
             login: None,
+            broker_options: StarterBrokerOptions::default(),
             consumer_database: None,
             open: false,
         }

@@ -2,6 +2,7 @@
 //! rules that never match. Optional improvements get a hint.
 
 use crate::aggregate_warnings::{aggregate_warnings, shared_wait_hints};
+use crate::cleartext_warnings::cleartext_passcode_warnings;
 use crate::login_warnings::login_warnings;
 use crate::model::{
     Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
@@ -43,6 +44,7 @@ impl Mesh {
         warnings.extend(competing_consumers::competing_consumer_warnings(self));
         warnings.extend(ineffective_ack_warnings(self));
         warnings.extend(login_warnings(self));
+        warnings.extend(cleartext_passcode_warnings(self));
         warnings.extend(dead_rules::dead_rule_warnings(self));
         warnings.extend(aggregate_warnings(self));
         warnings

@@ -70,7 +70,11 @@ pub async fn create(request: CreateRequest<'_>, report: &mut Report) -> Result<(
 
     let mut pending = Vec::new();
     for broker in &mesh.brokers {
-        pending.push(broker_bundle(mesh, broker, &deployment_id, passcodes, certificates, report)?);
+        if broker.stomp.is_external {
+            report.broker_requests.push(rabbitmq::request_for_owner(mesh, broker));
+        } else {
+            pending.push(broker_bundle(mesh, broker, &deployment_id, passcodes, certificates, report)?);
+        }
     }
     let bundler = NodeBundler {
         mesh,

@@ -114,14 +114,14 @@ fn check_same_deployment(bundle: &Bundle, archive: &str, mesh: &Mesh, dir: &Outp
 /// The archives and credentials of the nodes and brokers of `mesh`.
 fn files_of_mesh(mesh: &Mesh, needs: &Needs<'_>, dir: &OutputDir) -> BTreeSet<String> {
     let mut files = BTreeSet::new();
-    for broker in &mesh.brokers {
+    for broker in mesh.brokers.iter().filter(|broker| !broker.stomp.is_external) {
         files.insert(format!("{}.tar", broker.name));
     }
     for node in mesh.nodes() {
         files.insert(format!("{}.tar", node.name));
         for file in node_files(mesh, node) {
             if !file.is_managed_by_host() && matches!(Source::of(node.name, &file), Ok(Source::Supplied(_))) {
-                files.insert(supplied_file(node.name, &file));
+                files.insert(supplied_file(node.name, &file, dir));
             }
         }
     }

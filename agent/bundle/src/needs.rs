@@ -171,7 +171,7 @@ impl<'m> Needs<'m> {
     }
 
     fn add_brokers(&mut self, mesh: &'m Mesh) {
-        for broker in &mesh.brokers {
+        for broker in mesh.brokers.iter().filter(|broker| !broker.stomp.is_external) {
             let mut needs = CertificateNeeds {
                 holders: [broker.name.as_str()].into(),
                 ..CertificateNeeds::default()

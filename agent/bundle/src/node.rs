@@ -24,9 +24,16 @@ pub(super) struct NodeBundler<'a> {
     pub(super) contents: BTreeMap<(Option<String>, &'a Path), Vec<u8>>,
 }
 
-/// Where the operator puts a `file` of `node` that cannot be generated.
-pub(super) fn supplied_file(node: &str, file: &NodeFile<'_>) -> String {
-    format!("{SECRETS_DIR}/supplied/{node}/{}", file.name)
+/// Where the operator puts a `file` of `node` that cannot be generated: in the node's own directory, or else in the one
+/// for all nodes.
+pub(super) fn supplied_file(node: &str, file: &NodeFile<'_>, dir: &OutputDir) -> String {
+    let own_file = format!("{SECRETS_DIR}/supplied/{node}/{}", file.name);
+    let shared_file = format!("{SECRETS_DIR}/supplied/{}", file.name);
+    if !dir.contains(&own_file) && dir.contains(&shared_file) {
+        shared_file
+    } else {
+        own_file
+    }
 }
 
 impl<'a> NodeBundler<'a> {
@@ -107,12 +114,12 @@ impl<'a> NodeBundler<'a> {
                 self.passcodes.hashes.get(&account).map(|line| format!("{line}\n"))
             }
             Source::Supplied(server) => {
-                let name = supplied_file(node, file);
+                let name = supplied_file(node, file, self.dir);
                 let supplied = self.dir.display(&name);
                 let Some(content) = self.dir.read(&name)? else {
                     report.warn(format!(
                         "{node}.tar lacks {path}, because credentials for {server} cannot be generated; save the \
-                         file as {supplied} and run this command again, or provide it on the host"
+                         file as {supplied}, or one directory higher for all nodes, and run this command again, or provide it on the host"
                     ));
                     return Ok(None);
                 };

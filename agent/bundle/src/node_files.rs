@@ -6,7 +6,7 @@ use std::path::Path;
 use topology::flows::{OutboundConnection, OutboundServerSettings};
 use topology::model::{
     AgentOrConsumer, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef, PasscodeHashSetting, PollTarget,
-    TlsClientSettings, TlsIdentityFiles,
+    StompUpstream, TlsClientSettings, TlsIdentityFiles,
 };
 
 use super::archive::{MANIFEST_FILE, TOPOLOGY_FILE, is_file_name_character};
@@ -66,8 +66,18 @@ pub(super) enum Content<'m> {
 pub(super) enum Server<'m> {
     /// A broker or a node, possibly the one that reads the file.
     InMesh(&'m str),
-    /// A database, exporter or proxy. Its credentials cannot be generated.
+    /// A database, exporter, proxy or external broker. Its credentials cannot be generated.
     ThirdParty(&'m Endpoint),
+}
+
+impl<'m> Server<'m> {
+    fn for_stomp(name: &'m str, upstream: &'m StompUpstream) -> Self {
+        if upstream.is_external {
+            Self::ThirdParty(&upstream.endpoints[0])
+        } else {
+            Self::InMesh(name)
+        }
+    }
 }
 
 /// Returns the files that `node` reads, sorted by path.
@@ -82,7 +92,7 @@ pub fn node_files<'m>(mesh: &'m Mesh, node: NodeSettingsRef<'m>) -> Vec<NodeFile
     if reads_from_broker(node) {
         for broker in &mesh.brokers {
             let Some(api) = &broker.management else { continue };
-            let server = Server::InMesh(&broker.name);
+            let server = Server::for_stomp(&broker.name, &broker.stomp);
             uses.add_passcode(Some(&api.passcode_file), Some(&api.login), server);
             uses.add_tls(&api.tls, server);
         }
@@ -157,7 +167,7 @@ impl<'m> UsesByPath<'m> {
         match connection.server {
             OutboundServerSettings::Stomp(upstream) => {
                 for name in &connection.remote_nodes {
-                    let server = Server::InMesh(name);
+                    let server = Server::for_stomp(name, upstream);
                     self.add_passcode(upstream.passcode_file.as_deref(), upstream.login.as_deref(), server);
                     if let Some(tls) = &upstream.tls {
                         self.add_tls(tls, server);

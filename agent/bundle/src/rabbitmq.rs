@@ -3,6 +3,7 @@
 //! Everything that depends on the broker's version or on its existing configuration is decided by the script.
 
 mod permissions;
+mod request;
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,7 @@ use topology::Mesh;
 use topology::model::Broker;
 
 use self::permissions::BrokerUsage;
+pub(super) use self::request::request_for_owner;
 use super::archive::BundleFile;
 use super::server::{BrokerSecrets, ServerBundle};
 

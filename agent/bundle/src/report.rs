@@ -21,6 +21,8 @@ pub struct Report {
     pub removed_dir: PathBuf,
     /// The script that installs all bundles, if it has any host to connect to.
     pub rollout_script: Option<PathBuf>,
+    /// What to ask of the owner of each external broker.
+    pub broker_requests: Vec<String>,
     /// Remarks that need no action.
     pub notes: Vec<String>,
     /// Conditions that the operator should fix.

@@ -402,3 +402,32 @@ fn every_example_topology_has_bundles() {
         assert!(result.is_ok(), "{}: {result:?}", path.display());
     }
 }
+
+#[test]
+fn an_external_broker_gets_a_request_instead_of_a_bundle_and_invented_credentials() {
+    let text = "mesh: acme
+brokers: { mq: { urls: [stomp+tls://mq], external: true, vhost: ops, login: pb, passcode_file: /p/mq.passcode } }
+agents: { us: { host: us, forward: { to: mq } } }
+";
+    let workstation = Workstation::new();
+    let report = workstation.run(text).unwrap();
+
+    assert_eq!((report.new_passcodes, report.new_certificates, report.has_new_ca), (0, 0, false));
+    assert!(!workstation.path("mq.tar").exists());
+    assert!(
+        report.broker_requests[0].contains("rabbitmqctl set_permissions -p ops pb '^(graphite|"),
+        "{report:?}"
+    );
+    assert!(report.warnings.concat().contains("secrets/supplied/us/mq.passcode"), "{report:?}");
+
+    fs::create_dir_all(workstation.path("secrets/supplied")).unwrap();
+    fs::write(workstation.path("secrets/supplied/mq.passcode"), "theirs\n").unwrap();
+    assert_eq!(workstation.run(text).unwrap().warnings, [""; 0]);
+    assert_eq!(
+        Bundle::read(&workstation.path("us.tar"))
+            .unwrap()
+            .get("mq.passcode")
+            .unwrap(),
+        b"theirs\n"
+    );
+}

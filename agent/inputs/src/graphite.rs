@@ -20,6 +20,7 @@
 //!
 //! This module depends on line validation and the intake, and does not access the spool directly.
 
+mod arrival_times;
 mod buffer_pool;
 mod commits;
 pub mod handover;

@@ -30,6 +30,9 @@ pub fn rejection_hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
         RejectionReason::SamePath => {
             Some("two series differ only in punctuation, or in an attribute that `otlp_names` omits")
         }
+        RejectionReason::Frame => {
+            Some("the agent rejected the STOMP frame; its status and its log show the error")
+        }
         RejectionReason::NotAllowed | RejectionReason::TooManySeries => None,
         _ if reason.is_database_rejection() => None,
         _ => malformed_line_hint(reason, line),

@@ -90,6 +90,8 @@ pub enum RejectionReason {
     Delta,
     /// A template maps two points in a request to the same path.
     SamePath,
+    /// The line was in a STOMP frame that was rejected, or that followed a rejected one.
+    Frame,
     /// The database already has a newer sample for this series.
     OutOfOrder,
     /// The sample is older than the database accepts.
@@ -169,6 +171,15 @@ pub fn validate_unterminated_line(line: &[u8], now_seconds: i64, output: &mut Va
         validate_lines(line, now_seconds, output);
     } else {
         output.reject_and_redact(RejectionReason::Unfinished, line);
+    }
+}
+
+/// Rejects every line of `body`, whatever it contains.
+pub fn reject_lines(body: &[u8], reason: RejectionReason, output: &mut ValidatedLines) {
+    for line in body.split(|&byte| byte == b'\n').map(<[u8]>::trim_ascii) {
+        if !line.is_empty() {
+            output.reject_and_redact(reason, line);
+        }
     }
 }
 
@@ -429,7 +440,9 @@ fn append_canonical_line(metric: &LineFields<'_>, original_line: &[u8], output: 
     }
 
     output.text.push(b'\n');
-    output.has_default_timestamp |= metric.timestamp.is_none();
+    if metric.timestamp.is_none() {
+        output.default_timestamp = Some(metric.seconds);
+    }
     output.record_valid_line(metric.name.len(), output.text.len() - start, metric.seconds);
 }
 

@@ -98,6 +98,7 @@ impl InputKind {
             .copied()
             .filter(move |reason| match reason {
                 RejectionReason::Delta | RejectionReason::SamePath => self == Self::Otlp,
+                RejectionReason::Frame => self == Self::Stomp,
                 _ if reason.is_database_rejection() => self == Self::Link,
                 _ => self != Self::Link,
             })

@@ -22,8 +22,8 @@ pub struct ValidatedLines {
     pub routed_lines: Vec<Vec<u8>>,
     /// The minimum and maximum timestamp of the valid lines, in whole seconds since the Unix epoch.
     pub timestamps: Option<(i64, i64)>,
-    /// Whether any line had no timestamp and was given the current time.
-    pub has_default_timestamp: bool,
+    /// The latest timestamp that was given to a line without one.
+    pub default_timestamp: Option<i64>,
     /// Whether this node generated the lines, which exempts them from the series limit.
     pub is_generated: bool,
     /// The first [`MAX_LISTED_REJECTIONS`] rejected lines.
@@ -239,7 +239,7 @@ impl ValidatedLines {
         self.text.clear();
         self.lengths.clear();
         self.timestamps = None;
-        self.has_default_timestamp = false;
+        self.default_timestamp = None;
         self.is_generated = false;
         self.rejected.clear();
         self.unlisted_rejection_counts = Default::default();

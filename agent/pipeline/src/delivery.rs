@@ -20,7 +20,8 @@
 //! A reader is a consumer or a collecting agent, and the `reader` module connects its subscriptions to all three
 //! mechanisms. The batches themselves stay in the agent's spool, and an unacknowledged batch holds the watermark back.
 //!
-//! With `graphite_web`, `carbon_cache` adapts the pace of backlogs and replays to the space in carbon's cache.
+//! With `graphite_web`, `carbon_cache` adapts the pace of backlogs and replays to the space in carbon's cache, and finds
+//! the losses that a relay hides.
 
 pub(crate) mod acks;
 pub(crate) mod carbon_cache;
@@ -34,6 +35,7 @@ pub use self::acks::reply::{AckReply, reply_queue_remedy, subscribe_to_replies};
 pub use self::acks::source::EndToEndAckLink;
 pub use self::acks::{AckTracker, AcksView, ReplyQueueDirection, ReplyQueueRejection};
 use self::carbon_cache::CarbonCacheTracker;
+pub use self::carbon_cache::relays::{RELAY_DROP_COUNTERS, RelayDropCounter};
 pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeries};
 pub use self::carbon_cache::{CarbonCacheFollower, ShortReplayWindow};
 pub use self::read_only::ReadOnlyDelivery;
@@ -42,8 +44,8 @@ pub use self::replay::contact::{SuspendedWatch, WatchedServer};
 pub use self::replay::hold_expiry::HoldExpiryGuard;
 pub use self::replay::plan::{NodeReplaySettings, OWN_COPIES_BACKLOG};
 pub use self::replay::state::{
-    DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress, ReplaySourceProgress,
-    ReplaySourceState, RestartRecoveryState,
+    ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress,
+    ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
 pub use self::replay::{LinkContactObserver, ReplayManager};
 pub use self::watermark::{

@@ -272,7 +272,14 @@ impl OutageHistory {
             let since = self
                 .spool_created_at
                 .map(|time| format!(" since this spool was created at {} UTC", format_date_time(time)));
-            let text = format!("Packetboat dropped no metrics{}", since.unwrap_or_default());
+            let mut text = format!("Packetboat dropped no metrics{}", since.unwrap_or_default());
+            if self
+                .restarts
+                .iter()
+                .any(|restart| restart.state != RestartRecoveryState::Replayed)
+            {
+                text += ", but the database may lack the deliveries that are listed above and not replayed";
+            }
             sections.push(screen.format_prose(&text));
         } else {
             let headings = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];

@@ -86,7 +86,7 @@ pub(crate) async fn run_demo(
 }
 
 fn start_node(group: &mut TaskGroup, name: &str, mut setup: NodeSetup) {
-    setup.expects_new_series = true;
+    setup.is_demo = true;
     group.spawn_fallible(name, |stop| {
         node::run(setup, Clock::system(), TopologyReloader::disabled(), SocketStore::default(), stop)
     });

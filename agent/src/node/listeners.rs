@@ -74,6 +74,8 @@ pub(super) struct NodeServers {
     auth: watch::Sender<ListenerAuth>,
     surveyor: watch::Sender<Arc<MeshSurveyor>>,
     listen: ListenSettings,
+    /// The node's `host` at startup.
+    host: Option<Arc<str>>,
     clients: ClientLimiter,
     monitor: NodeMonitor,
     watermarks: WatermarkTracker,
@@ -183,6 +185,7 @@ impl NodeServers {
             auth: watch::Sender::new(auth),
             surveyor: watch::Sender::new(surveyor),
             listen: setup.listen.clone(),
+            host: setup.host().map(Arc::from),
             clients: clients.clone(),
             monitor: monitor.clone(),
             watermarks: context.delivery.watermarks.clone(),
@@ -273,11 +276,15 @@ impl NodeServers {
                 });
             }
             ListenProtocol::Status => {
-                let router = http::status_router(
+                let mut router = http::status_router(
                     self.monitor.clone(),
                     self.watermarks.clone(),
                     self.surveyor.subscribe(),
                 );
+                let mut addresses = self.listen.addresses_for_scheme(protocol.without_tls()).peekable();
+                if addresses.peek().is_some() && addresses.all(|address| address.ip().is_loopback()) {
+                    router = http::with_host_check(router, self.host.clone());
+                }
                 tasks.spawn(name, |stop| {
                     http::serve(tcp, router, fd_budget::max_http_endpoint_connections, stop)
                 });

@@ -1,11 +1,14 @@
 //! Background tasks that maintain the spool and keep the node status up to date.
 
 use std::future::pending;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use access::fingerprint::FileFingerprint;
 use anyhow::{Context, Result};
 use forwarder::Clock;
+use forwarder::connect::find_own_listener;
+use pipeline::ingest::Intake;
 use spool::{ReadConsistency, SpoolError, SpoolHandle};
 use status::monitor::NodeMonitor;
 use tokio::fs;
@@ -17,6 +20,8 @@ use crate::node::systemd;
 
 /// The interval for spool maintenance and forecast updates.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the addresses of the links are compared with the listeners.
+const LOOP_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How often the node checks itself for problems.
 const SELF_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the node rechecks a next hop's certificate while it is unknown or about to expire.
@@ -119,5 +124,23 @@ pub(super) async fn watch_next_hop_certificates(monitor: NodeMonitor, clock: Clo
         for endpoint in endpoints {
             endpoint.refresh_certificate_expiry(clock.now()).await;
         }
+    }
+}
+
+/// Reports the links whose address is one of the node's own `listeners`. Never returns.
+pub(super) async fn watch_for_links_to_self(
+    monitor: NodeMonitor,
+    listeners: Vec<SocketAddr>,
+    intake: Intake,
+) {
+    loop {
+        for endpoint in &monitor.components().direct_endpoints {
+            if find_own_listener(endpoint, &listeners).await.is_some() {
+                intake
+                    .client_errors()
+                    .on_loop(&endpoint.to_string(), "a link leads to this agent's own listener");
+            }
+        }
+        sleep(LOOP_CHECK_INTERVAL).await;
     }
 }

@@ -86,7 +86,7 @@ impl RunningNode {
             .cardinality()
             .load_or_start_learning(&setup.spool.dir, has_ingested_before, clock.read())
             .await;
-        if setup.expects_new_series {
+        if setup.is_demo {
             intake.cardinality().start_learning(clock.read());
         }
 
@@ -259,6 +259,7 @@ impl RunningNode {
             links,
             users,
             draining_since_ms: *draining_since,
+            direct_endpoints: setup.direct_endpoints.clone(),
         });
         self.jobs.forget_removed_links(&context.metrics);
         Ok(())

@@ -16,8 +16,8 @@ use spool::SpoolConfig;
 use status::{NodeKind, monitor};
 use topology::catch_up::{CatchUpPlan, PaceSettings};
 use topology::model::{
-    Agent, ClientLimits, Consumer, GraphiteWebSettings, ListenSettings, NodeMeshContext, OtlpSettings,
-    RosterMember, Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
+    Agent, ClientLimits, Consumer, Endpoint, GraphiteWebSettings, ListenSettings, NodeMeshContext,
+    OtlpSettings, RosterMember, Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
 };
 use topology::{Mesh, UnknownNodeError};
 
@@ -49,8 +49,10 @@ pub(crate) struct NodeSetup {
     pub(crate) replay_plan: NodeReplaySettings,
     /// By the name of the backlog, the `collect` link or the consumer.
     pub(super) paces: BTreeMap<String, PaceSettings>,
-    /// Whether a burst of new series at startup is intended, as in the demo, and is not a cardinality spike.
-    pub(crate) expects_new_series: bool,
+    /// The addresses to which an agent's links connect without a proxy.
+    pub(super) direct_endpoints: Vec<Endpoint>,
+    /// The demo starts with a burst of new series, and its spools are meant to vanish.
+    pub(crate) is_demo: bool,
 }
 
 impl NodeSetup {
@@ -84,7 +86,13 @@ impl NodeSetup {
             otlp: agent.otlp.clone(),
             expected_senders: agent.expected_senders.clone(),
             commit_interval: agent.spool.commit_interval,
-            expects_new_series: false,
+            direct_endpoints: agent
+                .outbound_connections()
+                .iter()
+                .flat_map(|connection| connection.server.direct_link_endpoints())
+                .cloned()
+                .collect(),
+            is_demo: false,
             spool: backlogs.spool_config(&mesh, agent),
             jobs,
             paces: catch_up.paces,
@@ -130,7 +138,8 @@ impl NodeSetup {
             otlp: OtlpSettings::default(),
             expected_senders: SenderWarningExemptions::default(),
             commit_interval: None,
-            expects_new_series: false,
+            direct_endpoints: Vec::new(),
+            is_demo: false,
             watermark_plan: Arc::new(WatermarkPlan::for_consumer(&mesh, name, consumer_outlet(&consumer))),
             spool: consumer_spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),

@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::{Clock, WallTime};
+use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
-use pipeline::delivery::{HttpRenderApi, RenderApi as _, RenderApiSeries};
+use pipeline::delivery::{
+    ContactBreakCause, HttpRenderApi, RELAY_DROP_COUNTERS, RenderApi as _, RenderApiSeries,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -31,42 +33,68 @@ const DISPLAY_DURATION: Duration = Duration::from_secs(3600);
 /// A dropped metric may have waited this long in carbon's cache.
 pub(super) const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
 
-/// Only go-carbon has this series. Of the drop counters, it has only [`OVERFLOW_COUNTER`].
+/// Only go-carbon has this series.
 const GO_CARBON_SERIES: &str = "cache.maxSize";
-pub(super) const OVERFLOW_COUNTER: &str = "cache.overflow";
+const OVERFLOW_COUNTER: &str = "cache.overflow";
 const ERRORS_COUNTER: &str = "errors";
+const LATE_POINTS_COUNTER: &str = "persister.oooDiscardedPoints";
 
 /// A counter of dropped metrics.
-struct CarbonDropCounterSpec {
+#[derive(Clone, Copy)]
+struct DropCounter {
     name: &'static str,
-    /// Whether carbon-cache writes it in every interval. Otherwise a relay writes it only after drops.
-    is_cache_counter: bool,
+    /// Whether it is written in every interval, and not only after drops.
+    is_periodic: bool,
     remedy: &'static str,
 }
 
-const DROP_COUNTERS: [CarbonDropCounterSpec; 4] = [
-    CarbonDropCounterSpec {
+/// The counters that carbon-cache always writes. go-carbon has only [`OVERFLOW_COUNTER`] of these.
+const CACHE_COUNTERS: [DropCounter; 3] = [
+    DropCounter {
         name: "droppedCreates",
-        is_cache_counter: true,
+        is_periodic: true,
         remedy: "set MAX_CREATES_PER_MINUTE = inf in carbon.conf and restart carbon",
     },
-    CarbonDropCounterSpec {
+    DropCounter {
         name: ERRORS_COUNTER,
-        is_cache_counter: true,
+        is_periodic: true,
         remedy: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
               whisper file that its log names",
     },
-    CarbonDropCounterSpec {
+    DropCounter {
         name: OVERFLOW_COUNTER,
-        is_cache_counter: true,
+        is_periodic: true,
         remedy: "set MAX_CACHE_SIZE = inf in carbon.conf, or raise go-carbon's max-size, and restart carbon",
     },
-    CarbonDropCounterSpec {
-        name: "fullQueueDrops",
-        is_cache_counter: false,
-        remedy: "raise the relay's MAX_QUEUE_SIZE, or write to the caches with a ring",
+];
+
+/// The further counters of go-carbon, depending on its version and settings.
+const GO_CARBON_COUNTERS: [DropCounter; 2] = [
+    DropCounter {
+        name: "carbonserver.throttled_creates",
+        is_periodic: true,
+        remedy: "set max-creates-per-second = 0 in go-carbon.conf and restart go-carbon",
+    },
+    DropCounter {
+        name: LATE_POINTS_COUNTER,
+        is_periodic: true,
+        remedy: "a compressed whisper file takes no points that are much older than its newest, so no replay can repair \
+                 this. Set compressed = false in go-carbon.conf for new files, or 'fresh_first: false' on every link \
+                 and consumer on the way",
     },
 ];
+
+fn all_drop_counters() -> impl Iterator<Item = DropCounter> {
+    let relay_counters = RELAY_DROP_COUNTERS.iter().map(|counter| DropCounter {
+        name: counter.name,
+        is_periodic: counter.is_total,
+        remedy: counter.remedy,
+    });
+    CACHE_COUNTERS
+        .into_iter()
+        .chain(GO_CARBON_COUNTERS)
+        .chain(relay_counters)
+}
 
 /// The state of carbon's counters at one graphite-web, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,13 +117,47 @@ pub(crate) struct CarbonCounterGap {
 
 /// The recent increase of one counter, across all instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RecentCarbonDrops {
+pub struct RecentCarbonDrops {
     pub(crate) counter: String,
     pub(crate) instances: Vec<String>,
     pub(crate) remedy: String,
     /// The start of the deliveries that may be affected.
     pub(crate) first_ms: WallTime,
     pub(crate) last_ms: WallTime,
+    /// The sum of the counter over the queried hours.
+    #[serde(skip)]
+    pub(crate) count: u64,
+    /// Whether the counter may only have counted the duplicates of a replay.
+    #[serde(skip)]
+    pub(crate) may_be_duplicates: bool,
+}
+
+impl RecentCarbonDrops {
+    /// How these drops are listed. `None` if they get an automatic replay, which lists them itself.
+    pub fn unreplayed_cause(&self) -> Option<ContactBreakCause> {
+        let is_relay = RELAY_DROP_COUNTERS.iter().any(|counter| counter.name == self.counter);
+        match self.counter.as_str() {
+            _ if is_relay => None,
+            OVERFLOW_COUNTER => None,
+            LATE_POINTS_COUNTER => Some(ContactBreakCause::LatePointsDiscarded),
+            _ => Some(ContactBreakCause::CarbonDrops),
+        }
+    }
+
+    /// The deliveries that may be affected.
+    pub fn range(&self) -> TimeRange {
+        TimeRange { first: self.first_ms, last: self.last_ms }
+    }
+
+    /// The names of the instances, as a list.
+    pub fn instance_list(&self) -> String {
+        self.instances.join(", ")
+    }
+
+    /// The counter and its remedy.
+    pub fn describe(&self) -> String {
+        format!("{}: {}", self.counter, self.remedy)
+    }
 }
 
 /// Polls the graphite-web servers of one node. Cheap to clone.
@@ -137,11 +199,13 @@ impl CarbonMonitor {
             .collect()
     }
 
-    /// Never returns. `find_long_names` asks the writers which overlong names they are delivering.
+    /// Never returns. `find_long_names` asks the writers which overlong names they are delivering, and
+    /// `on_drops` gets the recent drops after each poll.
     pub async fn poll_forever<F: Future<Output = Vec<LongNameReport>>>(
         self,
         clock: Clock,
         find_long_names: impl Fn() -> F,
+        on_drops: impl Fn(&RecentCarbonDrops),
     ) {
         let mut long_names = LongNameHistory::default();
         loop {
@@ -157,6 +221,7 @@ impl CarbonMonitor {
 
                 if let Some(server) = self.servers.lock().iter_mut().find(|server| server.web == web) {
                     server.on_poll_response(response, clock.now());
+                    server.counters.drops.iter().for_each(&on_drops);
                 }
             }
         }
@@ -193,8 +258,8 @@ impl CarbonDropPollState {
             }
         };
 
-        for counter in &DROP_COUNTERS {
-            if let Some(new_drops) = find_recent_drops(counter, &series, &self.web.prefix, now) {
+        for counter in all_drop_counters() {
+            if let Some(new_drops) = find_recent_drops(&counter, &series, &self.web.prefix, now) {
                 self.record_drops(new_drops);
             }
         }
@@ -256,31 +321,24 @@ impl CarbonDropPollState {
 }
 
 async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApiSeries>> {
-    let mut targets = Vec::new();
-    for CarbonDropCounterSpec { name, is_cache_counter, .. } in &DROP_COUNTERS {
-        // Both carbon-relay and carbon-aggregator have destinations.
-        let instances = if *is_cache_counter {
-            "agents.*"
-        } else {
-            "*.*.destinations.*"
-        };
-        targets.push(format!("{instances}.{name}"));
-    }
-    targets.push(format!("agents.*.{GO_CARBON_SERIES}"));
+    let cache_counters = CACHE_COUNTERS.iter().chain(&GO_CARBON_COUNTERS);
+    let names = cache_counters.map(|counter| counter.name).chain([GO_CARBON_SERIES]);
 
+    let mut targets: Vec<_> = names.map(|name| format!("{}.agents.*.{name}", web.prefix)).collect();
+    targets.extend(RELAY_DROP_COUNTERS.iter().map(|counter| counter.target(&web.prefix)));
     HttpRenderApi.fetch(web, &targets, QUERY_HOURS).await
 }
 
 fn series_for_counter<'a>(
-    counter: &CarbonDropCounterSpec,
+    counter: &DropCounter,
     response: &'a [RenderApiSeries],
 ) -> impl Iterator<Item = &'a RenderApiSeries> {
-    response.iter().filter(|series| series.target.ends_with(counter.name))
+    response.iter().filter(|series| series.has_name(counter.name))
 }
 
 /// `None` if `counter` has not risen recently.
 fn find_recent_drops(
-    counter: &CarbonDropCounterSpec,
+    counter: &DropCounter,
     response: &[RenderApiSeries],
     prefix: &str,
     now: WallTime,
@@ -292,6 +350,8 @@ fn find_recent_drops(
         remedy: counter.remedy.to_owned(),
         first_ms: now,
         last_ms: WallTime::EPOCH,
+        count: 0,
+        may_be_duplicates: false,
     };
 
     for series in series_for_counter(counter, response) {
@@ -307,13 +367,16 @@ fn find_recent_drops(
         }
 
         // A cache that cannot write does not write its counters either.
-        while counter.is_cache_counter && first > 0 && points[first - 1].0.is_none() {
+        while counter.is_periodic && first > 0 && points[first - 1].0.is_none() {
             first -= 1;
         }
         drops.first_ms = drops
             .first_ms
             .min(now - series.age_relative_to_newest(first) - MAX_TIME_IN_CACHE);
         drops.last_ms = drops.last_ms.max(now - series.age_relative_to_newest(last));
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the values are counts")]
+        let count = points.iter().filter_map(|(value, _)| *value).sum::<f64>() as u64;
+        drops.count = drops.count.saturating_add(count);
         drops.instances.push(series.instance_name(prefix).to_owned());
     }
 
@@ -330,9 +393,8 @@ fn find_counter_gap(
     since: WallTime,
     now: WallTime,
 ) -> Option<CarbonCounterGap> {
-    let cache_series = DROP_COUNTERS
+    let cache_series = CACHE_COUNTERS
         .iter()
-        .filter(|counter| counter.is_cache_counter)
         .flat_map(|counter| series_for_counter(counter, response));
 
     let mut gaps = Vec::new();
@@ -368,7 +430,7 @@ fn caches_with_stale_counters<'a>(
         .any(|series| series.datapoints.iter().any(|(value, _)| value.is_some()));
 
     let mut stale_caches = BTreeSet::new();
-    for counter in DROP_COUNTERS.iter().filter(|counter| counter.is_cache_counter) {
+    for counter in &CACHE_COUNTERS {
         let mut has_recent_value = false;
         for series in series_for_counter(counter, response) {
             let Some(latest) = series.datapoints.iter().rposition(|(value, _)| value.is_some()) else {
@@ -417,11 +479,11 @@ mod tests {
             .zip(timestamps)
             .collect();
 
-        let series = |counter: &CarbonDropCounterSpec| RenderApiSeries {
+        let series = |counter: &DropCounter| RenderApiSeries {
             target: format!("eu.carbon.agents.{instance}.{}", counter.name),
             datapoints: datapoints.clone(),
         };
-        DROP_COUNTERS[..3].iter().map(series).collect()
+        CACHE_COUNTERS.iter().map(series).collect()
     }
 
     fn server() -> CarbonDropPollState {
@@ -475,7 +537,7 @@ mod tests {
     #[test]
     fn the_affected_range_includes_the_minutes_without_counters() {
         let error_drops = find_recent_drops(
-            &DROP_COUNTERS[1],
+            &CACHE_COUNTERS[1],
             &cache_counter_series("host-a", "00...700."),
             "eu.carbon",
             NOW,
@@ -490,7 +552,7 @@ mod tests {
         for values in ["", "000.", &format!("7{}", "0".repeat(60))] {
             assert_eq!(
                 find_recent_drops(
-                    &DROP_COUNTERS[1],
+                    &CACHE_COUNTERS[1],
                     &cache_counter_series("host-a", values),
                     "eu.carbon",
                     NOW
@@ -509,5 +571,23 @@ mod tests {
 
         assert_eq!(caches_with_stale_counters(&response, "eu.carbon"), Some(["stale"].into()));
         assert_eq!(caches_with_stale_counters(&retired(), "eu.carbon"), None);
+    }
+
+    #[test]
+    fn go_carbon_counts_throttled_files_and_late_points() {
+        let mut server = server();
+        let series = |counter: &DropCounter| RenderApiSeries {
+            target: format!("eu.carbon.agents.a.{}", counter.name),
+            datapoints: vec![(Some(0.0), 0), (Some(1380.0), 60)],
+        };
+        server.on_poll_response(Ok(GO_CARBON_COUNTERS.iter().map(series).collect()), NOW);
+
+        let causes: Vec<_> = server
+            .counters
+            .drops
+            .iter()
+            .filter_map(RecentCarbonDrops::unreplayed_cause)
+            .collect();
+        assert_eq!(causes, [ContactBreakCause::CarbonDrops, ContactBreakCause::LatePointsDiscarded]);
     }
 }

@@ -172,6 +172,12 @@ pub struct NodeStatus {
     /// The clients whose OTLP resources collide.
     #[serde(default)]
     pub otlp_collisions: Vec<ClientErrorView>,
+    /// The forwarding loops and repeated timestamps. They appear only as problems.
+    #[serde(skip)]
+    pub input_anomalies: Vec<ClientErrorView>,
+    /// The type of the spool's file system, if that keeps its files only in memory.
+    #[serde(skip)]
+    pub memory_file_system: Option<&'static str>,
     /// One of the series that rules have recently merged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule_collision: Option<RuleCollisionView>,

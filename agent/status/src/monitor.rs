@@ -25,6 +25,7 @@ use serde::Serialize;
 use spool::{
     SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, SpoolReport, SpoolReportSkewCorrector,
 };
+use topology::model::Endpoint;
 
 use crate::carbon::CarbonMonitor;
 use crate::forecast::SpoolForecast;
@@ -74,6 +75,7 @@ struct NodeMonitorState {
     sites: SiteMonitor,
     /// Whether the last watermark update has told the next hops that the agent is drained.
     is_drain_announced: bool,
+    memory_file_system: Option<&'static str>,
     /// `None` until the outage list has been read from the spool.
     outages: Option<OutageTracker>,
     loss_warnings: LossWarningLimiter,
@@ -98,6 +100,8 @@ pub struct MonitoredComponents {
     pub users: UserDirectory,
     /// When the node stopped accepting metrics.
     pub draining_since_ms: Option<WallTime>,
+    /// The addresses to which its links connect without a proxy.
+    pub direct_endpoints: Vec<Endpoint>,
 }
 
 impl MonitoredComponents {
@@ -167,6 +171,7 @@ impl NodeMonitor {
             links: Vec::new(),
             users: UserDirectory::without_authentication(),
             draining_since_ms: None,
+            direct_endpoints: Vec::new(),
         };
         Ok(Self(Arc::new(NodeMonitorInner {
             persistent_metrics: MetricsKeptAcrossScrapes::new(intake.metrics().registry())?,
@@ -191,6 +196,11 @@ impl NodeMonitor {
     /// The components of the running topology.
     pub fn components(&self) -> Arc<MonitoredComponents> {
         Arc::clone(&self.0.components.lock())
+    }
+
+    /// Reports that the spool is on a file system of this type, which keeps its files only in memory.
+    pub fn set_memory_file_system(&self, file_system: &'static str) {
+        self.lock_state().memory_file_system = Some(file_system);
     }
 
     /// The monitor of carbon's own counters.

@@ -167,6 +167,7 @@ fn observe_problems(status: &NodeStatus) -> Vec<StatusProblem> {
     problems.extend(clients::diagnose_unusable_passcode_files(status));
     problems.extend(admin::diagnose_drain_and_pauses(status));
     problems.extend(spool::diagnose_filling_spool(status));
+    problems.extend(spool::diagnose_volatile_spool(status));
     problems.extend(links::diagnose_stuck_backlogs(status));
     problems.extend(databases::diagnose_unwritten_samples(status));
     problems.extend(graphite::diagnose_graphite(status));

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Socket, Type};
 
 /// A socket option from linux/tcp.h.
 const TCP_RTO_MAX_MS: libc::c_int = 44;
@@ -55,10 +56,14 @@ impl TcpState {
     pub(crate) fn from_socket(socket: &impl AsFd) -> io::Result<Self> {
         let info = query_tcp_info(socket)?;
         let ms_since_received = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
+        let unacknowledged_bytes = match query_unacknowledged_bytes(socket) {
+            Err(_) if is_send_queue_hidden() => 0,
+            result => result?,
+        };
 
         Ok(Self {
             acknowledged_bytes: info.tcpi_bytes_acked,
-            unacknowledged_bytes: query_unacknowledged_bytes(socket)?,
+            unacknowledged_bytes,
             received_bytes: info.tcpi_bytes_received,
             // Linux reports the window since version 5.4.
             is_window_open: info.tcpi_unacked > 0 || info.tcpi_snd_wnd >= info.tcpi_snd_mss,
@@ -75,6 +80,20 @@ impl TcpState {
             has_bbr: info.tcpi_total_retrans > 0 && has_bbr(socket),
         })
     }
+}
+
+/// Whether the kernel does not reveal its send queues, like gVisor. [`TcpState::unacknowledged_bytes`] is then always 0.
+pub fn is_send_queue_hidden() -> bool {
+    static IS_HIDDEN: OnceLock<bool> = OnceLock::new();
+    if let Some(&is_hidden) = IS_HIDDEN.get() {
+        return is_hidden;
+    }
+
+    let Ok(socket) = Socket::new(Domain::IPV4, Type::STREAM, None) else {
+        return false;
+    };
+    let result = query_unacknowledged_bytes(&socket);
+    *IS_HIDDEN.get_or_init(|| result.is_err_and(|error| error.raw_os_error() == Some(libc::ENOPROTOOPT)))
 }
 
 fn has_bbr(socket: &impl AsFd) -> bool {

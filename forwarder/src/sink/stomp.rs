@@ -81,6 +81,8 @@ pub struct StompSinkSettings {
     pub encoding: model::LinkEncoding,
     /// Whether the upstream is an agent.
     pub is_agent: bool,
+    /// Whether a watermark has a line as its body, for the sake of other programs that read the queue.
+    pub avoids_empty_messages: bool,
     /// Extra headers for each SEND.
     pub send_headers: Vec<(String, String)>,
     /// Limits the weight of the batches in flight.

@@ -53,8 +53,9 @@ mod senders;
 use batches::{DecodedMessage, FirstLease, SubscriptionBatchQueue};
 pub use driver::{SubscriptionDriver, SubscriptionExit};
 pub use hooks::{
-    BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey, DeliveryObserver,
-    LineValidator, ReceivedMessageInfo, ReceivedWatermark, SubscriptionHooks, ValidatedBody,
+    BodySource, BoxedMessageInProgressGuard, DeadLetterWrite, DeadLetterWriteError, DedupKey,
+    DeliveryObserver, LineValidator, ReceivedMessageInfo, ReceivedWatermark, SubscriptionHooks,
+    ValidatedBody,
 };
 pub use senders::{SenderPolicy, SenderViolation, SenderViolationKind};
 

@@ -140,6 +140,7 @@ fn local_upstream(ports: &[u16], passcode_file: Option<std::path::PathBuf>) -> S
         send_headers: Vec::new(),
         subscribe_headers: Vec::new(),
         is_agent: false,
+        is_external: false,
         proxy: None,
         prefer_first: false,
         tls: None,

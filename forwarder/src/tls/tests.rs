@@ -94,6 +94,7 @@ fn upstream_config(port: u16, host: &str, tls: TlsClientSettings) -> StompUpstre
         tls: Some(tls),
         prefer_first: false,
         is_agent: false,
+        is_external: false,
         proxy: None,
     }
 }

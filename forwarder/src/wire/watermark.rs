@@ -21,6 +21,8 @@ pub use crate::batch::SendSeq;
 
 /// The name of the watermark header.
 pub const WATERMARK_HEADER: &str = "packetboat-mark";
+/// Marks a watermark whose body exists only for other programs. Nodes ignore that body.
+pub const FILLER_HEADER: &str = "packetboat-filler";
 /// The capability name for watermark support.
 pub const WATERMARK_CAPABILITY: &str = "marks";
 pub(crate) const SEND_SEQ_HEADER: &str = "packetboat-ticket";

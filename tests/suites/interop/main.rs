@@ -25,6 +25,7 @@ mod http_post;
 mod maintenance;
 mod mesh_overview;
 mod mesh_page;
+mod migration;
 mod missing_queue;
 mod monitoring;
 mod munin;

@@ -11,6 +11,7 @@ mod firewall;
 mod firewalled_sites;
 mod incident_diagnosis;
 mod network_failures;
+mod own_address;
 mod package;
 mod power_failure;
 mod quick_start;

@@ -131,7 +131,7 @@ fn the_first_steps_work_as_the_page_says() {
         let scratch_dir = tutorial.scratch.path().display().to_string();
         tutorial
             .scratch
-            .write("first.yaml", &topology.replace("/tmp/packetboat", &scratch_dir));
+            .write("first.yaml", &topology.replace("/var/tmp/packetboat", &scratch_dir));
 
         let (output, documented_output) = tutorial.run("packetboat topology check");
         assert_eq!(output, documented_output);

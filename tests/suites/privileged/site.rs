@@ -38,9 +38,12 @@ const INSTALL_SCRIPT: &str = r#"
     echo "${3}127.0.0.1 localhost $HOSTNAME" >/etc/hosts
     id packetboat || useradd --system --user-group --no-log-init packetboat
     install -d /etc/packetboat /etc/prometheus
-    # The page asks for 15 GiB of room. This disk takes only the memory of what it holds.
+    # The page asks for 15 GiB of room. This disk takes only the space of what it holds.
     mkdir /var/lib/packetboat
-    mount -t tmpfs -o size=16g tmpfs /var/lib/packetboat
+    truncate --size 17G "/var/lib/disk.img"
+    mkfs.ext4 -q -m 0 -J size=4 -E lazy_itable_init=1 -T largefile /var/lib/disk.img
+    mount -o loop,noinit_itable /var/lib/disk.img /var/lib/packetboat
+    rm /var/lib/disk.img
     install -d -m 0750 -o packetboat -g packetboat "/var/lib/packetboat/$1"
     echo installed
     exec sleep infinity

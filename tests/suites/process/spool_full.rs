@@ -2,8 +2,8 @@
 //! and their metrics eventually arrive; metrics from other clients are counted as lost. With `drop_oldest`, no client
 //! is blocked, and the counters balance (I3, I6).
 
-use std::io::Read as _;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -13,7 +13,7 @@ use tests::deployment::running_agent::QUEUE;
 use tests::deployment::single_agent::{AgentFixture, LINK};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, run_packetboat};
-use tests::points::TestPoints;
+use tests::points::{TestPoints, now_seconds};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
 
@@ -293,4 +293,45 @@ fn check_counters_and_count_dropped(agent: &PacketboatProcess) -> usize {
     let backlog = accepted.checked_sub(delivered + dropped + aside);
     assert_eq!(backlog, Some(lines(&link["backlog"])), "{status}");
     usize::try_from(dropped).unwrap()
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn readings_without_a_timestamp_keep_their_arrival_time_while_the_spool_is_full() {
+    let fixture = AgentFixture::new("arrival");
+    let topology = fixture.write_topology(&spool_settings(&fixture, "refuse"));
+    fixture.sink.proxy().disconnect();
+    let agent = fixture.start_agent(&topology);
+    let points = TestPoints::incompressible("arrival", 2 * FULL_SPOOL_LINES);
+    let started_at = now_seconds();
+    let mut sensor = TcpStream::connect(fixture.graphite_address()).unwrap();
+    let mut session = StompConnection::connect(fixture.stomp_address(), &[]).unwrap();
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap());
+        poll_until(TEST_TIMEOUT, "a full spool", || ok_if(agent.http_get("/readyz").unwrap().0 == 503, ""));
+
+        for value in 0..4 {
+            writeln!(sensor, "room.temp {value} -1").unwrap();
+            session
+                .write_frame("SEND", &[("destination", QUEUE)], b"hall.temp 1")
+                .unwrap();
+
+            let next_reading_at = now_seconds() + 4;
+            poll_until(TEST_TIMEOUT, "the next reading", || ok_if(now_seconds() >= next_reading_at, ""));
+        }
+        fixture.sink.proxy().restore();
+    });
+
+    poll_until(TEST_TIMEOUT, "a timestamp for each reading", || {
+        let has_reading = |&second: &i64| fixture.sink.ledger().arrival_count("room.temp", second) > 0;
+        let timestamps: Vec<_> = (started_at..=now_seconds()).filter(has_reading).collect();
+        ok_if(timestamps.len() == 4, format!("{timestamps:?}"))
+    });
+
+    // The arrival time of a STOMP frame is unknown.
+    poll_until(TEST_TIMEOUT, "the warning", || {
+        let problems = agent.status()["problems"].to_string();
+        ok_if(problems.contains("timestamps_repeated"), problems)
+    });
 }

@@ -177,3 +177,22 @@ fn errors_have_syslog_priorities_only_if_standard_error_is_the_journal_stream() 
     let log = run_with_stderr(&fixture.scratch().path().join("redirected"));
     assert!(log.contains("Z  WARN") && !log.lines().any(|line| line.starts_with('<')), "{log}");
 }
+
+#[test]
+fn a_spool_on_a_tmpfs_fails_the_check_and_is_a_problem() {
+    let fixture = AgentFixture::new("tmpfs");
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let topology = fixture.write_topology(&format!("dir: {}, max_size: 16MiB", dir.path().display()));
+
+    let check = tests::packetboat::run_packetboat(&[
+        "topology",
+        "check",
+        topology.to_str().unwrap(),
+        "--node",
+        "edge",
+    ]);
+    assert!(!check.status.success() && String::from_utf8_lossy(&check.stdout).contains("tmpfs"), "{check:?}");
+
+    let problems = fixture.start_agent(&topology).status()["problems"].to_string();
+    assert!(problems.contains("is on a tmpfs file system"), "{problems}");
+}

@@ -1,6 +1,7 @@
 //! Conditions that select the metric names to which a step applies.
 
 use regex_syntax::hir::{Class, Dot, Hir, HirKind, Look};
+use topology::model::NamePattern;
 
 use super::format_yaml_list;
 
@@ -37,6 +38,12 @@ impl AsRef<str> for NameConditionPattern {
 impl NameConditionPattern {
     /// Returns the names that `expression` matches. A literal becomes a glob, which is faster and easier to read.
     pub(super) fn from_regex(expression: &str, tree: &Hir, includes_tags: bool, ignores_case: bool) -> Self {
+        if NamePattern::parse(&format!("regex {expression}"))
+            .is_ok_and(|pattern| pattern.matches_all_by_accident())
+        {
+            return Self::from_prefix("");
+        }
+
         let mut parts = Vec::new();
         flatten_concatenation(tree, &mut parts);
         let mut body = &parts[..];

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use regex_syntax::hir::Hir;
+use regex_syntax::hir::{Hir, HirKind, Look};
 use smallvec::{SmallVec, smallvec};
 
 use super::name_regex::NameRegex;
@@ -101,6 +101,22 @@ impl NamePattern {
     /// Whether it matches every name.
     pub fn matches_all(&self) -> bool {
         self.text == "**"
+    }
+
+    /// Whether it is a regular expression that matches every ordinary name because of an empty part, such as `debug|` or
+    /// `^`. An empty template variable leaves such expressions.
+    pub fn matches_all_by_accident(&self) -> bool {
+        /// These names have nothing in common but dots.
+        const ORDINARY_NAMES: [&str; 3] = ["jq.zq.xq", "70.81.92", "K_.Y_.W_"];
+
+        let Some(tree) = self.syntax_tree() else { return false };
+        let is_explicit = self.text.contains(".*");
+        let matches_only_emptiness = !is_explicit
+            && [Look::Start, Look::End]
+                .iter()
+                .any(|&anchor| matches_empty_string(&tree, anchor));
+        matches_only_emptiness
+            || (has_empty_part(&tree) && ORDINARY_NAMES.iter().all(|name| self.matches(name)))
     }
 
     /// Whether a stored name matches, either as it was sent or as Graphite receives it. Runs in linear time.
@@ -244,6 +260,25 @@ impl NamePattern {
             _ => self.regex.as_ref()?.group_index(name),
         }
     }
+}
+
+/// Whether `tree` can match without consuming a character, at a position where only `anchor` holds.
+fn matches_empty_string(tree: &Hir, anchor: Look) -> bool {
+    let matches = |part| matches_empty_string(part, anchor);
+    match tree.kind() {
+        HirKind::Empty => true,
+        HirKind::Literal(_) | HirKind::Class(_) => false,
+        HirKind::Look(look) => *look == anchor,
+        HirKind::Repetition(repetition) => repetition.min == 0 || matches(&repetition.sub),
+        HirKind::Capture(capture) => matches(&capture.sub),
+        HirKind::Alternation(branches) => branches.iter().any(matches),
+        HirKind::Concat(parts) => parts.iter().all(matches),
+    }
+}
+
+/// Whether `tree` has an empty alternative or group.
+fn has_empty_part(tree: &Hir) -> bool {
+    *tree.kind() == HirKind::Empty || tree.kind().subs().iter().any(has_empty_part)
 }
 
 /// The position of each `*` and `**` in `glob`.
@@ -430,6 +465,37 @@ mod tests {
             }
             let text = chunk.repeat(300);
             assert_match_result(&text, &text, true);
+        }
+    }
+
+    #[test]
+    fn an_expression_that_matches_every_name_through_an_empty_part_is_recognized() {
+        let is_accident = |source: &str| {
+            NamePattern::parse(&format!("regex {source}"))
+                .unwrap()
+                .matches_all_by_accident()
+        };
+
+        for source in [
+            "debug|",
+            "|debug",
+            "a||b",
+            "^",
+            "^()",
+            "^(a|)",
+            "(a|)$",
+            "x*",
+            ".*().*",
+            "^.*(a|).*$",
+            r"\b(a|)\b",
+            r"\.(a|)",
+            "^(a|).+",
+        ] {
+            assert!(is_accident(source), "{source}");
+        }
+        for source in [".*", "(?i).*?", "^.*$", "debug", "^(a|)$", "^[^;]*$", "^([^a]|$)", r"^(a|)\.", "^a?b"]
+        {
+            assert!(!is_accident(source), "{source}");
         }
     }
 }

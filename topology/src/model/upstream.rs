@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::NamePattern;
 use super::pattern::strip_tags;
 use super::ring::{RelayFlavor, fnv1a};
-use super::{LabelExtractionTemplate, TlsClientSettings};
+use super::{HttpUrl, LabelExtractionTemplate, TlsClientSettings};
 
 /// How to connect to a STOMP upstream, and which headers to send there.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -31,6 +31,8 @@ pub struct StompUpstream {
     pub prefer_first: bool,
     /// Whether the endpoints are Packetboat agents.
     pub is_agent: bool,
+    /// Whether the endpoints are a broker that somebody else runs, where other programs may read the queue.
+    pub is_external: bool,
     /// `None`: the node connects directly to the endpoints.
     pub proxy: Option<Proxy>,
 }
@@ -102,24 +104,6 @@ impl fmt::Display for Endpoint {
         } else {
             write!(f, "{}:{}", self.host, self.port)
         }
-    }
-}
-
-/// An HTTP or HTTPS URL.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HttpUrl {
-    /// Whether it begins with https://.
-    pub is_tls: bool,
-    /// Host and port.
-    pub endpoint: Endpoint,
-    /// The path, with a query if there is one.
-    pub path: String,
-}
-
-impl fmt::Display for HttpUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.is_tls { "https" } else { "http" };
-        write!(f, "{scheme}://{}{}", self.endpoint, self.path)
     }
 }
 
@@ -290,8 +274,6 @@ impl GraphiteWebSettings {
 /// The load balancing strategy for Graphite endpoints. While an endpoint is down, the next healthy one takes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoadBalancing {
-    /// Each endpoint in turn receives metrics until it has no capacity left.
-    InTurn,
     /// The first endpoint receives all metrics.
     Failover,
     /// The endpoint is chosen by hashing the name, like `any_of` in carbon-c-relay.
@@ -302,7 +284,7 @@ impl LoadBalancing {
     /// The index of the preferred endpoint for the metric `name`.
     pub fn preferred_endpoint_index(self, name: &[u8], endpoint_count: usize) -> usize {
         match self {
-            Self::InTurn | Self::Failover => 0,
+            Self::Failover => 0,
             Self::ByName => fnv1a(strip_tags(name), RelayFlavor::CarbonCRelay) as usize % endpoint_count,
         }
     }

@@ -137,6 +137,7 @@ brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
 brokers.mq.acks | end-to-end | Note mq: its users need access to the reply queues
 brokers.safe.verify_senders | true | Note safe: verifies senders
 agents.t.prefixes | a. | Refuse t: accepts only a.*
+brokers.mq.external | true | Reload d
 brokers.mq.prefer_first | true | Reload d
 brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ rejects `headers`
 brokers.mq.management.urls | https://new | Reload (all)
@@ -220,6 +221,7 @@ consumers.d.open | true | nothing
 consumers.d.from | other | Reroute other
 consumers.c.queue | /queue/b | Reroute mq
 consumers.c.graphite | h | Reroute c: metrics: now to h:2003
+consumers.c.spread | by_name | Reload c
 consumers.c.connections | 9 | Reload c
 consumers.c.confirm | kernel | Note c: uses a weaker acknowledgement
 consumers.c.replay_window | 20m | Reload c

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::StarterBrokerOptions;
 use super::{BROKER_NAME, NextHopProtocol, StarterNextHop, parse_name, render_file_header};
 use crate::check::addresses;
 use crate::model::{DeclaredMachine, GRAPHITE_PORT, HTTP_PORT, STOMP_PORT, is_loopback};
@@ -59,6 +60,8 @@ pub struct DeploymentOptions {
     pub broker: StarterNextHop,
     /// The broker name. It defaults to the first label of the broker's host name.
     pub broker_name: Option<String>,
+    /// The broker's other settings.
+    pub broker_options: StarterBrokerOptions,
     /// The consumers. If the list is empty, one consumer runs on the database host.
     pub consumers: Vec<DeploymentNode>,
     /// The database that the consumers write to.
@@ -135,6 +138,11 @@ impl DeploymentOptions {
     fn render_anchors(&self, broker_name: &str) -> String {
         let broker = quote_yaml(broker_name);
         let passcode = format!("passcode_file: /etc/packetboat/{broker_name}.passcode");
+        let encoding = if self.broker_options.is_external {
+            "plain"
+        } else {
+            "columnar"
+        };
         let inputs = format!("graphite: \"[::]:{GRAPHITE_PORT}\", stomp: 127.0.0.1:{STOMP_PORT}");
         let http = format!("http: 127.0.0.1:{HTTP_PORT}");
         let https = format!("https: \"[::]:{HTTPS_PORT}\"");
@@ -160,7 +168,7 @@ x-tls: &tls # mTLS for the status endpoints
   key: /etc/packetboat/node.key
   ca: /etc/packetboat/ca.pem
   client_ca: /etc/packetboat/ca.pem
-x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
+x-link: &link {{ to: {broker}, encoding: {encoding}, {passcode} }}
 "
         );
         if !self.sites.is_empty() {
@@ -198,6 +206,16 @@ x-link: &link {{ to: {broker}, encoding: columnar, {passcode} }}
         let url = format_address(&format!("{scheme}://{}", self.broker.endpoint));
 
         let mut text = format!("\nbrokers:\n  {}:\n    urls: [{url}]\n", quote_yaml(name));
+        text += &self.broker_options.render();
+        if self.broker_options.is_external {
+            if is_tls {
+                text += &format!(
+                    "    tls: {{ ca: /etc/packetboat/{name}-ca.pem }} # the CA that has signed its certificate\n"
+                );
+            }
+            return Ok(text);
+        }
+
         if is_tls {
             text += "    tls: { ca: /etc/packetboat/ca.pem }\n";
         }
@@ -308,6 +326,7 @@ mod tests {
             dmzs: nodes("dmz.example.net"),
             broker: StarterNextHop::parse("stomp+tls://mq.example.net").unwrap(),
             broker_name: None,
+            broker_options: StarterBrokerOptions::default(),
             consumers: nodes("c1.example.net c2.example.net"),
             database: StarterNextHop::parse("graphite.example.net").unwrap(),
         }
@@ -335,7 +354,7 @@ mod tests {
     fn the_default_consumer_runs_on_the_database_host() {
         for database in ["[2001:db8::2]:2003", "prometheus+https://[2001:db8::2]/push?a=b"] {
             let mesh = parse_without_warnings(&DeploymentOptions {
-                broker: StarterNextHop::parse("stomp://[2001:db8::1]").unwrap(),
+                broker: StarterNextHop::parse("stomp+tls://[2001:db8::1]").unwrap(),
                 consumers: Vec::new(),
                 database: StarterNextHop::parse(database).unwrap(),
                 graphite_web: None,
@@ -371,5 +390,20 @@ mod tests {
             let error = with_sites(sites).render().unwrap_err();
             assert!(error.contains(fix), "{error}");
         }
+    }
+
+    #[test]
+    fn an_external_broker_has_its_own_ca_and_gets_plain_text() {
+        let broker_options = StarterBrokerOptions { vhost: Some("ops".to_owned()), is_external: true };
+        let mesh =
+            parse_without_warnings(&DeploymentOptions { broker_options, ..with_sites("us.example.net") });
+
+        let link = &mesh.agents[0].forward[0];
+        let crate::model::Upstream::Stomp(upstream) = &link.upstream else {
+            panic!("{link:?}")
+        };
+        assert_eq!((upstream.is_external, &*upstream.vhost), (true, "ops"));
+        assert_eq!(upstream.tls.as_ref().unwrap().ca, Some("/etc/packetboat/mq-ca.pem".into()));
+        assert_eq!(link.encoding, crate::model::LinkEncoding::Plain);
     }
 }

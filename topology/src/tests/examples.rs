@@ -176,15 +176,16 @@ fn the_failover_agents_example_has_pairs() {
 fn the_smallest_example_uses_the_defaults() {
     let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let eu = StompUpstream {
-        endpoints: vec![endpoint("mq1.eu.example.net", 61613)],
+        endpoints: vec![endpoint("mq1.eu.example.net", 61614)],
         vhost: "/".to_owned(),
         login: None,
         passcode_file: None,
         send_headers: Vec::new(),
         subscribe_headers: Vec::new(),
-        tls: None,
+        tls: Some(crate::model::TlsClientSettings::default()),
         prefer_first: false,
         is_agent: false,
+        is_external: false,
         proxy: None,
     };
 
@@ -281,7 +282,7 @@ fn the_failover_example_has_a_pair_of_brokers_and_a_consumer() {
     let Upstream::Stomp(eu) = &mesh.agent("us-east").unwrap().forward[0].upstream else {
         panic!()
     };
-    assert_eq!(eu.endpoints, [endpoint("mq1.eu.example.net", 61613), endpoint("mq2.eu.example.net", 61613)]);
+    assert_eq!(eu.endpoints, [endpoint("mq1.eu.example.net", 61614), endpoint("mq2.eu.example.net", 61614)]);
     assert_eq!(eu.login.as_deref(), Some("packetboat"));
     assert_eq!(eu.passcode_file.as_deref(), Some(Path::new("/etc/packetboat/eu.passcode")));
     assert_eq!(eu.send_headers, [("x-queue-type".to_owned(), "quorum".to_owned())]);
@@ -340,7 +341,7 @@ fn the_world_example_merges_its_anchors() {
         panic!()
     };
     assert_eq!(eu.login.as_deref(), Some("packetboat-us"));
-    assert_eq!(eu.endpoints[2], endpoint("2001:db8:e::61", 61613));
-    assert_eq!(eu.endpoints[2].to_string(), "[2001:db8:e::61]:61613");
+    assert_eq!(eu.endpoints[2], endpoint("2001:db8:e::61", 61614));
+    assert_eq!(eu.endpoints[2].to_string(), "[2001:db8:e::61]:61614");
     assert_eq!(mesh.consumers.len(), 4);
 }

@@ -154,6 +154,12 @@ pub enum ClientErrorKind {
     Polls,
     /// Several OTLP resources write the same series. The reason is an attribute in which they differ.
     Collisions,
+    /// Lines without a timestamp have waited, so that several values of a series got the same one.
+    Timestamps,
+    /// The metrics that this node forwards come back to it. The reason is the evidence.
+    Loop,
+    /// The same line keeps arriving, because of a loop or a stuck producer.
+    Repetitions,
 }
 
 impl ClientErrorTracker {
@@ -212,6 +218,21 @@ impl ClientErrorTracker {
     /// Records a request with an OTLP resource whose series collide with those of another, for lack of `attribute`.
     pub fn on_resource_collision(&self, from: &LineSenderIdentity, attribute: &str) {
         self.record_error(ErrorHistoryKey::new(&from.peer, ClientErrorKind::Collisions), 1, attribute, None);
+    }
+
+    /// Records that `count` lines of `client` got the same timestamp as an earlier line of their series.
+    pub fn on_repeated_timestamps(&self, client: &str, count: u64) {
+        self.record_error(ErrorHistoryKey::new(client, ClientErrorKind::Timestamps), count, "", None);
+    }
+
+    /// Records `evidence` that forwarded metrics come back by way of `address`.
+    pub fn on_loop(&self, address: &str, evidence: &str) {
+        self.record_error(ErrorHistoryKey::new(address, ClientErrorKind::Loop), 1, evidence, None);
+    }
+
+    /// Records that `client` has sent a line that has been arriving again and again.
+    pub fn on_repeated_line(&self, client: &str) {
+        self.record_error(ErrorHistoryKey::new(client, ClientErrorKind::Repetitions), 1, "", None);
     }
 
     /// Records a failed poll of `node`.

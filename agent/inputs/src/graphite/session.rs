@@ -21,6 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use topology::model::ListenSettings;
 
+use crate::graphite::arrival_times::ArrivalTimes;
 use crate::graphite::buffer_pool::{GraphiteReadBuffers, MAX_READ_BYTES, ReadBufferPool};
 use crate::graphite::commits::ConnectionPendingCommits;
 use crate::graphite::handover::{ConnectionState, SessionHandover, SessionProgress, SuspendedConnection};
@@ -74,6 +75,7 @@ pub(super) struct GraphiteSession<W> {
     /// The client exceeded its rate limit, and is not read until this time.
     throttled_until: Option<Instant>,
     read_delay: SocketReadCoalescer,
+    arrivals: ArrivalTimes,
     /// Ends the read delay. Boxed, because few sessions delay their reads at any time.
     read_delay_timer: Option<Pin<Box<Sleep>>>,
     sender: LineSenderIdentity,
@@ -159,6 +161,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             // Charging no lines reveals a delay inherited from earlier connections.
             throttled_until: permit.charge_rate_limit(0, Instant::now()),
             read_delay: SocketReadCoalescer::default(),
+            arrivals: ArrivalTimes::default(),
             read_delay_timer: None,
             sender: LineSenderIdentity { input: permit.input(), peer: peer.to_string().into() },
             permit,
@@ -183,6 +186,13 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
             }
             Ok(StreamEofStatus::Open) => Ok(self.hand_over()?),
             Err(error) => {
+                if matches!(
+                    error,
+                    GraphiteInputSessionError::ConnectionLost(_) | GraphiteInputSessionError::ShuttingDown
+                ) {
+                    Box::pin(self.ingest_unterminated_line()).await;
+                }
+
                 if let GraphiteInputSessionError::WrongPort(protocol, advice) = &error
                     && let Some(response) = protocol.error_response(advice)
                 {
@@ -217,7 +227,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         let mut shutdown = std::pin::pin!(stop.cancelled());
         loop {
             tokio::select! {
-                result = wait_for_next_read(self.throttled_until, &self.shared.intake, &mut self.transport) => {
+                result = wait_for_next_read(self.throttled_until, &self.shared, &mut self.transport, &mut self.arrivals) => {
                     if let Err(error) = result {
                         self.record_unread_as_lost().await;
                         return Err(error.into());
@@ -316,7 +326,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         while !is_end && Instant::now() < deadline {
             let Ok(result) = timeout(
                 SHUTDOWN_IDLE_TIMEOUT,
-                wait_for_next_read(None, &self.shared.intake, &mut self.transport),
+                wait_for_next_read(None, &self.shared, &mut self.transport, &mut self.arrivals),
             )
             .await
             else {
@@ -354,7 +364,9 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         let GraphiteReadBuffers { input: buffer, lines } = &mut guard.buffers;
         self.progress.partial_line.move_into(buffer);
         buffer.reserve(MAX_READ_BYTES);
-        let stream_state = self.transport.read_available(buffer)?;
+        let partial_line_bytes = buffer.len();
+        // An error is returned at the end, because the partial line is in the buffer now.
+        let read_result = self.transport.read_available(buffer);
 
         if !self.progress.has_read_line {
             if let Some(protocol) = WrongPortProtocol::detect(buffer) {
@@ -368,10 +380,14 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
 
         let buffered_bytes = buffer.len();
         let now_seconds = self.shared.clock.now_seconds();
-        self.progress
-            .partial_line
-            .validate_complete_lines(buffer, now_seconds, lines);
-        if stream_state == StreamEofStatus::Ended {
+        self.arrivals.validate(
+            buffer,
+            partial_line_bytes,
+            now_seconds,
+            &mut self.progress.partial_line,
+            lines,
+        );
+        if matches!(read_result, Ok(StreamEofStatus::Ended)) {
             line::validate_unterminated_line(
                 &self.progress.partial_line.take_unterminated_line(),
                 now_seconds,
@@ -381,7 +397,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
 
         if !lines.is_empty() {
             self.progress.rejected_lines += lines.rejected_count();
-            self.read_delay.has_default_timestamp |= lines.has_default_timestamp;
+            self.read_delay.has_default_timestamp |= lines.default_timestamp.is_some();
             self.throttled_until = self
                 .permit
                 .charge_rate_limit(lines.total_line_count(), Instant::now());
@@ -391,6 +407,7 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
                 biased;
                 () = self.shared.intake.wait_for_capacity(DEFAULT_QUEUE) => {}
                 failure = self.commits.wait_for_failure() => return Err(failure.into()),
+                never = self.arrivals.watch(self.transport.plaintext_socket(), &self.shared.clock) => match never {},
                 () = self.shared.stop.cancelled() => {}
             }
             let pending = self
@@ -406,15 +423,32 @@ impl<W: GraphiteInputStream> GraphiteSession<W> {
         }
 
         self.yield_budget.consume_and_maybe_yield(buffered_bytes).await;
-        Ok(stream_state)
+        Ok(read_result?)
+    }
+
+    /// Passes the last line of a broken stream to the intake. It is rejected if it may be truncated.
+    async fn ingest_unterminated_line(&mut self) {
+        let mut lines = ValidatedLines::default();
+        let last_line = self.progress.partial_line.take_unterminated_line();
+        line::validate_unterminated_line(&last_line, self.shared.clock.now_seconds(), &mut lines);
+
+        if !lines.is_empty() {
+            let intake = &self.shared.intake;
+            drop(
+                intake
+                    .accept_without_backpressure(&self.sender, DEFAULT_QUEUE, &mut lines)
+                    .await,
+            );
+        }
     }
 }
 
 /// Waits for the rate limit, then for free space in the spool, then for data to read. Cancel-safe.
 async fn wait_for_next_read(
     throttled_until: Option<Instant>,
-    intake: &Intake,
+    shared: &GraphiteListenerState,
     transport: &mut impl GraphiteInputStream,
+    arrivals: &mut ArrivalTimes,
 ) -> io::Result<()> {
     if let Some(throttled_until) = throttled_until {
         sleep_until(throttled_until).await;
@@ -422,8 +456,9 @@ async fn wait_for_next_read(
 
     tokio::select! {
         biased;
-        () = intake.wait_for_capacity(DEFAULT_QUEUE) => {}
+        () = shared.intake.wait_for_capacity(DEFAULT_QUEUE) => {}
         error = transport.wait_for_error() => return Err(error),
+        never = arrivals.watch(transport.plaintext_socket(), &shared.clock) => match never {},
     }
 
     transport.wait_for_data().await

@@ -2,7 +2,7 @@
 //! receipt is a FIN over TCP, `close_notify` over TLS, and `ok` over a Unix socket.
 
 use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -39,6 +39,11 @@ pub(super) trait GraphiteInputStream: Send + Sized {
     /// Reads available bytes into the spare capacity of `buffer`, which must not be zero. Returns whether the
     /// client has ended its stream.
     fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus>;
+
+    /// The socket, if its unread bytes are the text of the next lines.
+    fn plaintext_socket(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
 
     /// Sets the receive low-water mark: the stream becomes readable only with `bytes` bytes buffered, or at its end.
     /// Returns whether this is supported.
@@ -145,6 +150,10 @@ impl GraphiteInputStream for TcpStream {
 
     fn read_available(&mut self, buffer: &mut Vec<u8>) -> io::Result<StreamEofStatus> {
         read_available(self, buffer)
+    }
+
+    fn plaintext_socket(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.as_fd())
     }
 
     fn try_set_wake_threshold(&self, bytes: usize) -> bool {

@@ -195,6 +195,10 @@ impl GraphiteInputStream for UnixStream {
         read_available(self, buffer)
     }
 
+    fn plaintext_socket(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.as_fd())
+    }
+
     /// Sends an explicit receipt, because the client cannot distinguish an agent crash from a normal close.
     async fn send_receipt(&mut self, rejected_lines: u64) -> io::Result<()> {
         let text = match rejected_lines {

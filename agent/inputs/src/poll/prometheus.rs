@@ -101,9 +101,14 @@ async fn send_scrape_request(
         headers.push(("authorization", authorization));
     }
 
-    let uri = exporter.url.to_string().parse()?;
+    let uri = exporter.url.expose_secrets().parse()?;
     let tls = LazyTlsCredentials::new(exporter.tls.clone());
-    match StreamingHttpResponse::get(&uri, &headers, timeout, &tls).await {
+    let mut result = StreamingHttpResponse::get(&uri, &headers, timeout, &tls).await;
+    if let Err(HttpGetError::Status(_, text) | HttpGetError::Redirected(text)) = &mut result {
+        *text = exporter.url.redact_in(text);
+    }
+
+    match result {
         Ok(response) => Ok(response),
         Err(HttpGetError::Status(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
             Err(ScrapeError::Denied(status))

@@ -314,8 +314,7 @@ async fn run_session(
     };
 
     if writer_stop_reason.is_none() && session_reader.may_receive_late_sends(&reader_stop_reason) {
-        let (writer_stop_reason, ()) =
-            tokio::join!(biased; writing, Box::pin(session_reader.accept_late_sends(LINGER_TIMEOUT)));
+        let (writer_stop_reason, ()) = tokio::join!(biased; writing, Box::pin(session_reader.accept_late_sends(&reader_stop_reason, LINGER_TIMEOUT)));
         return session_error_message(peer, reader_stop_reason, writer_stop_reason)
             .map(|error| (peer, error));
     }

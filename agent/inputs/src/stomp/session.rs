@@ -26,7 +26,7 @@ use bytes::Bytes;
 use forwarder::remote_write::{LineConversionOmissions, chunk_to_lines, is_remote_write_chunk};
 use forwarder::stomp::StompVersion;
 use forwarder::wire::{self, DecodedWireBatch, OwnStatusFeed};
-use line::ValidatedLines;
+use line::{RejectionReason, ValidatedLines};
 use spool::SubscriberDelivery;
 use tokio::time::Instant;
 
@@ -81,6 +81,24 @@ pub(super) struct PendingLinesAndReceipts {
     pub(super) lines_by_queue: Vec<ValidatedLines>,
     pub(super) receipts: ReceiptFrames,
 }
+
+/// The values of `content-encoding` for bodies that are not lines. Many programs put a character set there instead.
+const BINARY_ENCODINGS: [&str; 14] = [
+    "base64",
+    "br",
+    "bzip2",
+    "columnar",
+    "compress",
+    "deflate",
+    "gzip",
+    "lz4",
+    "remote-write",
+    "series",
+    "snappy",
+    "x-gzip",
+    "zlib",
+    "zstd",
+];
 
 /// The line buffer capacity that an idle session may retain, in bytes.
 const MAX_IDLE_BUFFER_CAPACITY: usize = 4096;
@@ -314,7 +332,27 @@ impl StompServerSession {
             return StompSessionAction::Continue;
         }
 
+        if frame.command == StompClientCommand::Send && self.loses_lines_after(&error) {
+            self.reject_lines(frame.body);
+        }
+
         self.error_close_action(error, receipt_id.as_deref())
+    }
+
+    /// Whether the lines that `error` cuts off are gone. A node sends them again, as should a producer after a temporary
+    /// error.
+    pub(super) fn loses_lines_after(&self, error: &StompSessionRejection) -> bool {
+        use StompSessionRejection::{Drained, SpoolFull, Stopping};
+
+        let is_producer = self.is_connected && self.claimed_node.is_none() && self.peer.is_none();
+        is_producer && !matches!(error, SpoolFull | Drained | Stopping)
+    }
+
+    /// Counts the lines in `text` as rejected, and keeps them as dead letters.
+    pub(super) fn reject_lines(&mut self, text: &[u8]) {
+        if let Some(buffer) = self.buffered_lines.lines_by_queue.first_mut() {
+            line::reject_lines(text, RejectionReason::Frame, buffer);
+        }
     }
 
     /// Returns the action that closes the session with an ERROR. `receipt_id` is the `receipt` header of the offending
@@ -402,7 +440,10 @@ impl StompServerSession {
 
         // From here on, the body is treated as a producer's plain lines.
         if let Some(encoding) = frame.header("content-encoding")
-            && &*encoding != b"identity"
+            && (self.claimed_node.is_some() && &*encoding != b"identity"
+                || BINARY_ENCODINGS
+                    .iter()
+                    .any(|name| encoding.eq_ignore_ascii_case(name.as_bytes())))
         {
             return Err(StompSessionRejection::UnsupportedEncoding(redacted_excerpt(&encoding)));
         }
@@ -536,7 +577,10 @@ impl StompServerSession {
     fn destination_index(&self, frame: &ClientFrame<'_>) -> Result<usize, StompSessionRejection> {
         let queues = &self.settings.destinations;
         let destination = required_header(frame, "destination")?;
-        if let Some(index) = queues.iter().position(|name| name.as_bytes() == &*destination) {
+        let exact_match = queues.iter().position(|name| name.as_bytes() == &*destination);
+        let is_same_queue =
+            |name: &String| strip_queue_prefix(name.as_bytes()) == strip_queue_prefix(&destination);
+        if let Some(index) = exact_match.or_else(|| queues.iter().position(is_same_queue)) {
             return Ok(index);
         }
 
@@ -619,6 +663,14 @@ impl StompServerSession {
         self.queue_plain_receipt(frame);
         Ok(StompSessionAction::Continue)
     }
+}
+
+/// RabbitMQ accepts `/queue/x`, `/amq/queue/x` and `x` for the same queue.
+fn strip_queue_prefix(destination: &[u8]) -> &[u8] {
+    let name = destination
+        .strip_prefix(b"/queue/")
+        .or_else(|| destination.strip_prefix(b"/amq/queue/"));
+    name.unwrap_or(destination)
 }
 
 /// Validates the lines of a body into a buffer. The number is the Unix time for lines without a timestamp.

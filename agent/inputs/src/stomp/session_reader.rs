@@ -310,7 +310,10 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
                 }
             };
 
-            self.execute_action(action, commands).await?;
+            if let Err(reason) = self.execute_action(action, commands).await {
+                self.buffer.consume(consumed_bytes);
+                return Err(reason);
+            }
             // The intake rejects these lines, and a RECEIPT must count only the lines of its own frame.
             if may_reject_later {
                 self.flush_lines_and_replies(commands).await?;

@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!  `render_api` --> `reports` --+--> `controller` --> the pacers of the links
-//!                               +--> a replay, after an overflow
+//!                               +--> `losses` --> a replay
 //!                               '--> the status, if `replay_window` is too short
 //! ```
 
 mod controller;
+mod losses;
+pub(crate) mod relays;
 pub(crate) mod render_api;
 mod reports;
 #[cfg(test)]
@@ -16,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::Clock;
 use forwarder::pace::{CacheFeedback, CatchUpPacer};
-use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -25,9 +27,12 @@ use topology::catch_up::LinkToCarbon;
 use topology::model::GraphiteWebSettings;
 
 use self::controller::{CacheBudget, CacheTargets, LinkRate};
-use self::render_api::RenderApi;
+use self::losses::LossEvidence;
+use self::relays::RELAY_DROP_COUNTERS;
+use self::render_api::{RenderApi, RenderApiSeries};
 use self::reports::{InstanceReports, LATE_REPORT_INTERVALS};
-use super::replay::{CacheOverflow, ReplayManager};
+use super::replay::ReplayManager;
+use super::replay::state::ContactBreakCause;
 
 const QUERY_HOURS: u32 = 1;
 /// The reports of a catch-up stay in the responses for this long. Reports that are older than this are unknown.
@@ -91,30 +96,32 @@ struct FollowingLink {
     settings: LinkToCarbon,
     pacer: CatchUpPacer,
     rate: LinkRate,
-    /// The overflows that have no replay yet. A later report may overwrite their counts.
-    overflow: Option<CacheOverflow>,
+    /// The timestamp of the latest report that shows a loss. A later report may overwrite its count.
+    last_loss_report: i64,
 }
 
 impl FollowingLink {
-    /// Requests one replay for all overflows, once they have ended and the cache has room.
-    fn repair_overflows(
-        &mut self,
-        instances: &[InstanceReports],
-        budget: &CacheBudget,
-        replays: &ReplayManager,
-        now: WallTime,
-    ) {
-        let repaired_until = replays.last_overflow_report(&self.settings.name).unwrap_or(0);
-        for instance in instances {
-            if let Some(overflow) = instance.find_overflow(repaired_until, now) {
-                self.overflow.get_or_insert(overflow.clone()).merge(&overflow);
+    /// Records the losses in `evidence`. Requests one replay for all of them, once they have ended and the cache has room.
+    fn repair_losses(&mut self, evidence: &LossEvidence<'_>, budget: &CacheBudget, replays: &ReplayManager) {
+        let link = &self.settings.name;
+        for loss in evidence.find_losses(replays.last_replayed_report(link).unwrap_or(0)) {
+            self.last_loss_report = self.last_loss_report.max(loss.last_report);
+            replays.on_reported_loss(link, &loss, evidence.now);
+            if loss.cause == ContactBreakCause::RelayDrops {
+                self.rate.on_relay_drops(loss.last_report, Instant::now());
             }
         }
 
-        let has_ended =
-            |overflow: &mut CacheOverflow| overflow.last_report < budget.reported_at && budget.has_room();
-        if let Some(overflow) = self.overflow.take_if(has_ended) {
-            replays.on_overflow(&self.settings.name, &overflow, now);
+        let Some(loss) = replays.ongoing_loss(link) else {
+            return;
+        };
+        let is_still_down =
+            loss.cause == ContactBreakCause::ReportsStopped && evidence.has_silent_cache(&loss.server);
+        let has_ended = !is_still_down
+            && self.last_loss_report < budget.reported_at
+            && evidence.have_relays_reported_since(self.last_loss_report, budget.reported_at);
+        if has_ended && budget.has_room() {
+            replays.end_reported_loss(link, self.last_loss_report, evidence.now);
         }
     }
 
@@ -142,7 +149,7 @@ impl CarbonCacheFollower {
         for (settings, pacer) in links {
             let rate = LinkRate::new(settings.writers);
             pacer.set_feedback(Some(rate.feedback()));
-            following_links.push(FollowingLink { settings, pacer, rate, overflow: None });
+            following_links.push(FollowingLink { settings, pacer, rate, last_loss_report: 0 });
         }
 
         Self {
@@ -160,10 +167,15 @@ impl CarbonCacheFollower {
 
     /// Polls graphite-web. Never returns. The status reports a server that does not respond.
     pub async fn run(mut self, api: Arc<dyn RenderApi>, clock: Clock) {
-        let targets = reports::targets();
+        let mut targets = reports::targets(&self.web.prefix);
+        targets.extend(
+            RELAY_DROP_COUNTERS
+                .iter()
+                .map(|counter| counter.target(&self.web.prefix)),
+        );
         loop {
             let response = api.fetch(&self.web, &targets, QUERY_HOURS).await.unwrap_or_default();
-            self.on_reports(&reports::parse(&response, &self.web.prefix), &clock);
+            self.on_response(&response, &clock);
 
             let interval =
                 (self.report_interval / POLLS_PER_REPORT).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -176,7 +188,8 @@ impl CarbonCacheFollower {
         }
     }
 
-    fn on_reports(&mut self, instances: &[InstanceReports], clock: &Clock) {
+    fn on_response(&mut self, response: &[RenderApiSeries], clock: &Clock) {
+        let instances = &reports::parse(response, &self.web.prefix);
         let now = Instant::now();
         let has_caught_up_recently = self.caught_up_at.is_some_and(|time| now - time < QUERY_RANGE);
         let Some(budget) = self.targets.budget(instances, has_caught_up_recently) else {
@@ -205,8 +218,20 @@ impl CarbonCacheFollower {
             if link.rate.is_catching_up() {
                 self.caught_up_at = Some(now);
             }
+        }
+
+        let evidence = LossEvidence {
+            response,
+            web: &self.web,
+            caches: instances,
+            contact_times: self
+                .replays
+                .contact_times(self.links.iter().map(|link| link.settings.name.as_str())),
+            now: clock.now(),
+        };
+        for link in &mut self.links {
+            link.repair_losses(&evidence, &budget, &self.replays);
             link.set_feedback(Some(link.rate.feedback()), &self.tracker);
-            link.repair_overflows(instances, &budget, &self.replays, clock.now());
         }
 
         for link in &self.links {

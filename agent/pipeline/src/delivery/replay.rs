@@ -10,6 +10,7 @@
 //! ```
 //!
 //! VictoriaMetrics confirms early too. It would store a replayed sample twice, so it gets a replay only after a restart.
+//! A relay hides carbon's restarts from the connection, so a loss that `carbon_cache` finds in their reports is a break too.
 //!
 //! An agent with a database link is its own source, and so is a consumer for the metrics that no agent can replay
 //! (`coordinator::holders`). The writer stores each request (`state`) and repeats it until the
@@ -24,8 +25,8 @@ mod handover;
 pub(crate) mod hold_expiry;
 mod jobs;
 pub(crate) mod message;
-mod overflow;
 pub(crate) mod plan;
+mod reported_loss;
 pub(crate) mod state;
 
 use std::collections::BTreeMap;
@@ -44,9 +45,9 @@ pub use self::contact::LinkContactObserver;
 use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayRequest, ReportedReplayProgress};
-pub(crate) use self::overflow::CacheOverflow;
 use self::plan::NodeReplaySettings;
-use self::state::DatabaseRecoveryHistory;
+pub(crate) use self::reported_loss::ReportedLoss;
+use self::state::{ContactBreakCause, DatabaseRecoveryHistory};
 use crate::delivery::watermark::WatermarkMessage;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,17 +91,46 @@ impl ReplayManager {
         self.break_recorded.notified().await;
     }
 
-    /// The timestamp of carbon's latest report of an overflow for which `link` has requested a replay.
-    pub(crate) fn last_overflow_report(&self, link: &str) -> Option<i64> {
-        self.coordinator.lock().state.last_overflow_reports.get(link).copied()
+    /// The timestamp of the latest report of a loss for which `link` has requested a replay.
+    pub(crate) fn last_replayed_report(&self, link: &str) -> Option<i64> {
+        self.coordinator.lock().state.last_replayed_reports.get(link).copied()
     }
 
-    /// Requests a replay of what `link` has delivered during an `overflow`.
-    pub(crate) fn on_overflow(&self, link: &str, overflow: &CacheOverflow, now: WallTime) {
-        self.update_coordinator(|coordinator| coordinator.record_overflow(link, overflow, now));
-        if self.has_break_awaiting_replay() {
-            self.break_recorded.notify_one();
-        }
+    /// Since when the contact has been unbroken, for each distinct server of `links`.
+    pub(crate) fn contact_times<'a>(&self, links: impl Iterator<Item = &'a str>) -> Vec<Option<WallTime>> {
+        self.coordinator.lock().contact_times(links)
+    }
+
+    /// Records a `loss` of what `link` has delivered. Its replay waits for [`Self::end_reported_loss`].
+    pub(crate) fn on_reported_loss(&self, link: &str, loss: &ReportedLoss, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.record_reported_loss(link, loss, now));
+    }
+
+    /// The cause of the reported loss of `link` that has not ended yet.
+    pub(crate) fn ongoing_loss(&self, link: &str) -> Option<state::GraphiteRestartRecord> {
+        let coordinator = self.coordinator.lock();
+        let index = coordinator.find_ongoing_loss(link)?;
+        Some(coordinator.state.restarts[index].clone())
+    }
+
+    /// Requests the replay for the ongoing loss of `link`, which covers the reports up to `last_report`.
+    pub(crate) fn end_reported_loss(&self, link: &str, last_report: i64, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.end_reported_loss(link, last_report, now));
+        self.break_recorded.notify_one();
+    }
+
+    /// Lists drops that no automatic replay would repair. `cause` says whether a manual one can.
+    pub fn list_carbon_drops(
+        &self,
+        instances: &str,
+        cause: ContactBreakCause,
+        reason: &str,
+        range: TimeRange,
+        now: WallTime,
+    ) {
+        self.update_coordinator(|coordinator| {
+            coordinator.list_carbon_drops(instances, cause, reason, range, now)
+        });
     }
 
     /// Keeps the `watermarks` of `link`, by origin, from passing deliveries whose replay has not finished.

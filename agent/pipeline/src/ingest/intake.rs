@@ -49,7 +49,9 @@ use self::sealing::SharedOpenBatch;
 use crate::ingest::aggregation::{Aggregator, CollectedPoints};
 use crate::ingest::cardinality::CardinalityTracker;
 use crate::ingest::dead_letters::DeadLetterRateLimiter;
+use crate::ingest::loop_detector::{LoopDetector, LoopEvidence};
 use crate::ingest::open_batch::UnbatchedLines;
+use crate::ingest::repeated_timestamps::RepeatedTimestampDetector;
 use crate::ingest::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter, RoutedRemoteWriteChunk};
 use crate::ingest::route::{LineRouter, RoutedLines};
 use crate::ingest::rules::NodeMetricRules;
@@ -80,6 +82,8 @@ struct IntakeState {
     /// Lets an agent without aggregates skip the aggregator.
     has_aggregates: watch::Sender<bool>,
     taps: TapRegistry,
+    loops: Mutex<LoopDetector>,
+    repeated_timestamps: Mutex<RepeatedTimestampDetector>,
     spool: SpoolHandle,
     metrics: Arc<NodeMetrics>,
     clock: Clock,
@@ -148,6 +152,8 @@ impl Intake {
             aggregator: Mutex::default(),
             has_aggregates: watch::Sender::new(false),
             taps: TapRegistry::default(),
+            loops: Mutex::default(),
+            repeated_timestamps: Mutex::default(),
             spool,
             metrics,
             clock,
@@ -295,6 +301,8 @@ impl Intake {
                 .clean_and_revalidate_rejected(lines, self.0.clock.now_seconds());
         }
 
+        self.detect_loop(from, lines);
+
         // Self-metrics are exempt from the node's rules and from the series limit.
         let mut invalidated_by_node = 0;
         let mut over_series_limit = 0;
@@ -321,12 +329,45 @@ impl Intake {
             self.0.aggregator.lock().collect_lines(lines, points);
         }
 
+        // The values that an aggregate has consumed are gone by now, and may well share a timestamp.
+        if lines.default_timestamp.is_some() && self.full_queues().was_recently_full() {
+            self.report_repeated_timestamps(&from.peer, lines);
+        }
+
         let (groups, invalidated_by_links) = router.route_lines(queue, lines);
         LineRoutingOutcome {
             groups,
             points,
             invalidated_count: invalidated_by_node + invalidated_by_links,
             rejections: IntakeRejections { invalid_names: invalidated_by_node, over_series_limit },
+        }
+    }
+
+    fn detect_loop(&self, from: &LineSenderIdentity, lines: &ValidatedLines) {
+        let now = self.0.clock.steady();
+        if from.input == InputKind::SelfMetrics {
+            return self.0.loops.lock().on_self_metrics(&lines.text, now);
+        }
+
+        let evidence = self.0.loops.lock().on_received_lines(&lines.text, now);
+        match evidence {
+            Some(LoopEvidence::OwnSelfMetrics) => self
+                .0
+                .client_errors
+                .on_loop(&from.peer, "this agent keeps receiving its own self-metrics"),
+            // The points that an aggregate counts may well be identical.
+            Some(LoopEvidence::RepeatedLine) if !*self.0.has_aggregates.borrow() => {
+                self.0.client_errors.on_repeated_line(&from.peer)
+            }
+            _ => {}
+        }
+    }
+
+    /// Reports `client` if its `lines`, which may have waited, overwrite values with the same default timestamp.
+    pub(crate) fn report_repeated_timestamps(&self, client: &str, lines: &ValidatedLines) {
+        let overwritten = self.0.repeated_timestamps.lock().count_overwritten(lines);
+        if overwritten > 0 {
+            self.0.client_errors.on_repeated_timestamps(client, overwritten);
         }
     }
 

@@ -560,7 +560,7 @@ mod tests {
                 "[a-z]{1,70}|([a;~| =é\n]|%3B|%){1,4}",
                 0..5,
             ),
-            pattern in prop::sample::select(&["'**'", "regex ^"][..]),
+            pattern in prop::sample::select(&["'**'", "regex ."][..]),
             is_on_link: bool,
         ) {
             let rules = format!("{{ untag: {pattern}, names: [name, pod] }}, {{ tag: {pattern}, with: {{ dc: eu, Z: é }} }}");

@@ -214,6 +214,7 @@ impl BacklogSendTask {
             node: self.node.as_str().into(),
             encoding: self.encoding(),
             is_agent: upstream.is_agent,
+            avoids_empty_messages: upstream.is_external,
             send_headers: upstream.send_headers.clone(),
             window: StompSendWindow::new(lane),
             window_bytes: DEFAULT_WINDOW_BYTES,

@@ -296,6 +296,7 @@ pub(crate) mod tests {
             send_headers: Vec::new(),
             subscribe_headers: Vec::new(),
             is_agent: false,
+            is_external: false,
             proxy: None,
             prefer_first,
             tls: None,

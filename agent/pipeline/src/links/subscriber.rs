@@ -180,7 +180,12 @@ mod tests {
     struct UnusedHooks;
 
     impl LineValidator for UnusedHooks {
-        fn validate(&self, _: &[u8], _: &str, _: bool) -> ValidatedBody {
+        fn validate(
+            &self,
+            _: &[u8],
+            _: &str,
+            _: forwarder::source::subscription::BodySource,
+        ) -> ValidatedBody {
             unreachable!("no message comes in this test")
         }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use access::clients::client_errors::{ForbiddenSender, SenderRejectionReason, UpstreamQueue};
 use bytes::Bytes;
+use forwarder::source::subscription::BodySource;
 use forwarder::source::subscription::{DeadLetterWrite, DeadLetterWriteError, LineValidator, ValidatedBody};
 use forwarder::{Batch, Clock, remote_write};
 use futures_util::FutureExt;
@@ -162,14 +163,20 @@ impl IntakeLineValidator {
         Some(ValidatedBody { lines: request.into(), dead_letters })
     }
 
-    fn validate_plaintext(&self, body: &[u8], sender: &str, is_from_node: bool) -> ValidatedBody {
+    fn validate_plaintext(&self, body: &[u8], sender: &str, source: BodySource) -> ValidatedBody {
         // Most bodies pass unchanged except for a trailing LF. The exact capacity matters, because a consumer buffers
         // thousands of bodies.
         let mut output = ValidatedLines::with_capacity(body.len() + 1);
-        if is_from_node {
-            line::validate_accepted_lines(body, self.clock.now_seconds(), &mut output);
-        } else {
-            line::validate_lines(body, self.clock.now_seconds(), &mut output);
+        let now_seconds = self.clock.now_seconds();
+        match source {
+            BodySource::Node => line::validate_accepted_lines(body, now_seconds, &mut output),
+            BodySource::Producer { published_at: Some(time) } => {
+                line::validate_lines(body, now_seconds.min(time.seconds()), &mut output)
+            }
+            BodySource::Producer { published_at: None } => {
+                line::validate_lines(body, now_seconds, &mut output);
+                self.intake.report_repeated_timestamps(&self.queue.name, &output);
+            }
         }
 
         // A consumer's lines bypass the intake, so the rules are applied here. It has only one queue.
@@ -188,11 +195,13 @@ impl IntakeLineValidator {
 }
 
 impl LineValidator for IntakeLineValidator {
-    fn validate(&self, body: &[u8], sender: &str, is_from_node: bool) -> ValidatedBody {
-        if is_from_node && let Some(request) = self.validate_and_filter_chunk(body, sender) {
+    fn validate(&self, body: &[u8], sender: &str, source: BodySource) -> ValidatedBody {
+        if source == BodySource::Node
+            && let Some(request) = self.validate_and_filter_chunk(body, sender)
+        {
             return request;
         }
-        self.validate_plaintext(body, sender, is_from_node)
+        self.validate_plaintext(body, sender, source)
     }
 
     fn sink_validates_batches(&self) -> bool {

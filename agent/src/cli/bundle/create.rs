@@ -20,7 +20,7 @@ Later runs reuse the credentials in DIR/secrets. To bring your own, put them the
   ca.pem, ca.key                   the CA; its key is only needed to issue certificates
   certificates/NAME.pem, NAME.key  the certificate of a node, a broker or `prometheus.scraper`
   passcodes/SERVER/LOGIN.passcode  the passcode of a login at a broker or agent
-  supplied/NODE/FILE               a credential for a database, exporter or proxy";
+  supplied/[NODE/]FILE             a credential for a database, exporter, proxy or external broker";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = SECRETS_HELP)]
@@ -57,6 +57,11 @@ pub(super) fn run(arguments: &CreateArguments) -> Result<(), CliError> {
     result?;
 
     print_next_steps(&mut out, &report)?;
+    // Wrapping would break the commands.
+    for request in &report.broker_requests {
+        out.flush()?;
+        writeln!(PipeTolerantWriter(io::stdout()), "\n{request}")?;
+    }
     for note in &report.notes {
         writeln!(out, "note: {}", EscapedLine(note))?;
     }

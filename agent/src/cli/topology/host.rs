@@ -11,15 +11,15 @@ use std::time::Duration;
 
 use ::topology::flows::{OutboundConnection, OutboundServerSettings};
 use ::topology::model::{
-    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, Mesh, NodeSettingsRef,
-    PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream, is_same_or_parent_link,
-    reply_queue_name,
+    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, GraphiteConfirmMode, Mesh,
+    NodeSettingsRef, PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream,
+    is_same_or_parent_link, reply_queue_name,
 };
 use access::clients::bind;
 use access::users::check_hash_file;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
-use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp};
+use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp, find_own_listener, is_send_queue_hidden};
 use forwarder::sink::prometheus;
 use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
 use forwarder::tls::{CertificateWithKey, TrustStore};
@@ -32,7 +32,7 @@ use pipeline::links::consumer_spool_config;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use socket2::Type;
-use spool::disk_free_bytes;
+use spool::{disk_free_bytes, memory_file_system};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -178,7 +178,7 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
     let mut checks = vec![PreflightCheck::new(
         CheckKind::Spool,
         dir.display(),
-        ready(check_spool_dir(&dir, max_size_bytes)),
+        ready(check_spool_dir(&dir, max_size_bytes, matches!(node.definition, AgentOrConsumer::Agent(_)))),
     )];
 
     for &(key, address) in &node.listen.ports {
@@ -221,7 +221,15 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
             _ => CheckKind::Upstream,
         };
         for endpoint in server.endpoints() {
-            let result = check_upstream(server, endpoint.clone(), node.name);
+            let is_direct_link = server.direct_link_endpoints().contains(endpoint);
+            let listeners = node
+                .listen
+                .ports
+                .iter()
+                .filter(|_| is_direct_link)
+                .map(|&(_, address)| address)
+                .collect();
+            let result = check_upstream(server, endpoint.clone(), node.name, listeners);
             checks.push(PreflightCheck::new(kind, format!("{endpoint}{via_proxy} ({purpose})"), result));
         }
     }
@@ -347,7 +355,7 @@ async fn check_reply_queue(
 }
 
 /// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.
-fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
+fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>, has_backlog: bool) -> Result<String> {
     let existing_dir = dir
         .ancestors()
         .find(|ancestor| ancestor.exists())
@@ -365,6 +373,12 @@ fn check_spool_dir(dir: &Path, max_size_bytes: Option<u64>) -> Result<String> {
         let existing_dir = existing_dir.display();
         bail!(
             "this user cannot write to {existing_dir}: {error}; run: install -d -m 0750 -o packetboat -g packetboat {dir}"
+        );
+    }
+
+    if has_backlog && let Some(file_system) = memory_file_system(existing_dir) {
+        bail!(
+            "is on a {file_system} file system, so a reboot would lose the backlog; choose a `spool.dir` on a disk"
         );
     }
 
@@ -497,12 +511,19 @@ async fn check_certificate(tls: &TlsServerSettings) -> Result<String> {
     Ok(format!("is valid for {}", identity.certificate().format_hosts()))
 }
 
-/// Connects to one endpoint of `server` in the same way as `node` would.
+/// Connects to one endpoint of `server` in the same way as `node` would. It must not be among the `own_listeners`.
 async fn check_upstream(
     server: OutboundServerSettings<'_>,
     endpoint: Endpoint,
     node: &str,
+    own_listeners: Vec<SocketAddr>,
 ) -> Result<String> {
+    if let Some(listener) = find_own_listener(&endpoint, &own_listeners).await {
+        bail!(
+            "is this node's own listener {listener}, so metrics would circulate; change the address or the listener's port"
+        );
+    }
+
     Ok(match server {
         // Logging in also checks the passcode file and the TLS files.
         OutboundServerSettings::Stomp(upstream) => {
@@ -516,7 +537,11 @@ async fn check_upstream(
             format!("{certificate}login succeeded")
         }
         // Graphite cannot be tested any further without sending a metric.
-        OutboundServerSettings::Database(DatabaseUpstream::Graphite(_)) => {
+        OutboundServerSettings::Database(DatabaseUpstream::Graphite(graphite)) => {
+            ensure!(
+                graphite.confirm != GraphiteConfirmMode::Kernel || !is_send_queue_hidden(),
+                "this host's kernel does not report which bytes were acknowledged; remove `confirm: kernel`"
+            );
             connect_tcp(&endpoint, CONNECT_TIMEOUT).await?;
             format!("accepts connections{GRAPHITE_DURABILITY_NOTE}")
         }
@@ -529,7 +554,7 @@ async fn check_upstream(
         OutboundServerSettings::PollTarget(PollTarget::Prometheus(exporter)) => {
             exporters::run_trial_scrape(exporter)
                 .await
-                .with_context(|| exporter.url.path.clone())?
+                .with_context(|| exporter.url.redacted_path())?
         }
     })
 }

@@ -9,8 +9,8 @@ use std::path::{self, Path, PathBuf};
 
 use ::topology::plan::{TopologyChangeEffect, plan_changes};
 use ::topology::starter::{
-    DeploymentNode, DeploymentOptions, NextHopProtocol, StarterNextHop, StarterTopologyHost,
-    StarterTopologyOptions, is_packaged_example, parse_name,
+    DeploymentNode, DeploymentOptions, NextHopProtocol, StarterBrokerOptions, StarterNextHop,
+    StarterTopologyHost, StarterTopologyOptions, is_packaged_example, parse_name,
 };
 use ::topology::{Mesh, Topology};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -39,6 +39,12 @@ pub(in crate::cli) struct TopologyInitArguments {
     /// The user name for the broker or remote write endpoint
     #[arg(long, value_name = "USER", conflicts_with = "deployment")]
     login: Option<String>,
+    /// The broker's virtual host; defaults to /
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
+    /// Somebody else runs the broker. `bundle create` then prints a request for its owner instead of generating credentials
+    #[arg(long)]
+    external: bool,
     /// Add a consumer that writes metrics from the broker to this database
     #[arg(long, value_name = "URL", value_parser = StarterNextHop::parse_database)]
     consumer: Option<StarterNextHop>,
@@ -75,6 +81,12 @@ pub(in crate::cli) struct TopologyInitArguments {
     /// Overwrite an existing file, keeping a backup. Not needed for the unmodified example from the package
     #[arg(long)]
     force: bool,
+}
+
+impl TopologyInitArguments {
+    fn broker_options(&self) -> StarterBrokerOptions {
+        StarterBrokerOptions { vhost: self.vhost.clone(), is_external: self.external }
+    }
 }
 
 pub(super) fn run(arguments: &TopologyInitArguments) -> Result<()> {
@@ -235,6 +247,7 @@ fn settings_from_flags(arguments: &TopologyInitArguments) -> Result<StarterTopol
             .unwrap_or_else(|| DEFAULT_AGENT_NAME.to_owned()),
         next_hop: arguments.to.clone().context(no_destination)?,
         login: arguments.login.clone(),
+        broker_options: arguments.broker_options(),
         consumer_database: arguments.consumer.clone(),
         open: arguments.open,
     })
@@ -250,6 +263,7 @@ fn render_deployment(arguments: &TopologyInitArguments) -> Result<String> {
             .clone()
             .context("no broker given; add --to stomp+tls://HOST")?,
         broker_name: arguments.broker.clone(),
+        broker_options: arguments.broker_options(),
         consumers: arguments.consumer_host.clone(),
         graphite_web: arguments.graphite_web.clone(),
         database: arguments
@@ -268,6 +282,10 @@ fn render_single_host(settings: &StarterTopologyOptions, output: &Path) -> Resul
     ensure!(
         settings.login.is_none() || protocol != NextHopProtocol::Graphite,
         "Graphite does not support authentication; remove --login"
+    );
+    ensure!(
+        settings.broker_options == StarterBrokerOptions::default() || protocol == NextHopProtocol::Stomp,
+        "--vhost and --external require a broker; remove them, or use --to stomp+tls://HOST"
     );
     let no_broker = "a consumer requires a broker; remove --consumer, or use --to stomp://HOST:PORT";
     ensure!(settings.consumer_database.is_none() || protocol == NextHopProtocol::Stomp, no_broker);

@@ -1,6 +1,7 @@
 //! Gauges for what has reached the databases: watermarks, unverified ranges and carbon's drop counters.
 
 use metrics::{MetricRegistry, MetricsError};
+use pipeline::delivery::ContactBreakCause;
 use pipeline::delivery::RestartRecoveryState;
 
 use super::{NodeGauges, unix_seconds};
@@ -113,12 +114,31 @@ impl NodeGauges<'_> {
         let counters_missing =
             registry.register_gauge_vec("packetboat_carbon_counters_missing", help, &["mesh", "address"])?;
 
+        let help = "1 if a carbon of this database has stopped reporting, while a relay or proxy keeps accepting metrics.";
+        let silent_databases =
+            registry.register_gauge_vec("packetboat_carbon_silent", help, &["mesh", "database"])?;
+        for restart in &self.status.database_restarts {
+            if !restart.is_ongoing || restart.cause != ContactBreakCause::ReportsStopped {
+                continue;
+            }
+
+            let links = self.status.links.iter().filter(|link| link.name == restart.link);
+            for database in links
+                .flat_map(|link| &link.next_hops)
+                .filter_map(|next_hop| next_hop.database.as_deref())
+            {
+                silent_databases
+                    .with_label_values(&[&*self.status.mesh, database])
+                    .set(1.0);
+            }
+        }
+
         for CarbonDropStatus { address, drops, error, .. } in &self.status.carbon {
             counters_missing
                 .with_label_values(&[&*self.status.mesh, address])
                 .set(error.is_some().into());
 
-            for entry in drops {
+            for entry in drops.iter().filter(|entry| !entry.may_be_duplicates) {
                 let values = [&*self.status.mesh, address, &entry.counter, &entry.remedy];
                 dropped_since
                     .with_label_values(&values)

@@ -52,7 +52,16 @@ impl NodeMonitor {
         // A consumer's metrics bypass its spool.
         let is_rejecting = self.is_rejecting_producers() && components.node.kind == NodeKind::Agent;
         let mut outages = LocalOutages { is_rejecting, ..LocalOutages::default() };
+        let restarts = self.0.delivery.replays().restarts;
         for link in &components.links {
+            if restarts
+                .iter()
+                .any(|restart| restart.is_ongoing && restart.link == link.watch.name())
+            {
+                let databases = link.next_hops.iter().filter_map(|next_hop| next_hop.database.clone());
+                outages.databases.extend(databases);
+            }
+
             let state = link.watch.status().state;
             if state == LinkState::Up {
                 continue;

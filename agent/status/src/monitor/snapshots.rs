@@ -1,5 +1,6 @@
 //! Gathers the state of all components in one [`NodeStatus`], from which `/metrics` and `/status.json` are rendered.
 
+use pipeline::delivery::ContactBreakCause;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use pipeline::ingest::most_matched_rules;
 use spool::{ReadConsistency, Spool, SpoolReport};
 
 use super::{NodeMonitor, StatusRenderError};
-use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER};
+use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::estimates::{estimate_spools, find_silent_feeds};
 use crate::gauges::NodeGauges;
 use crate::inputs::InputActivityView;
@@ -101,7 +102,15 @@ impl NodeMonitor {
         let stale_topology = self.incomplete_reload(now);
         let topology = self.lock_state().topology.as_ref().map(|file| file.view(now));
 
-        let clients = self.0.intake.client_errors().current_errors();
+        let mut clients = self.0.intake.client_errors().current_errors();
+        let input_anomalies = clients
+            .extract_if(.., |client| {
+                matches!(
+                    client.kind,
+                    ClientErrorKind::Timestamps | ClientErrorKind::Loop | ClientErrorKind::Repetitions
+                )
+            })
+            .collect();
         let (otlp_collisions, client_errors): (Vec<_>, Vec<_>) = clients
             .into_iter()
             .partition(|client| client.kind == ClientErrorKind::Collisions);
@@ -109,6 +118,7 @@ impl NodeMonitor {
         let replay_state = self.0.delivery.replays();
         let gaps = self.lock_state().sites.gaps();
         let is_drain_announced = self.lock_state().is_drain_announced;
+        let memory_file_system = self.lock_state().memory_file_system;
 
         self.update_peers(now);
         let peers = self.lock_state().peers.views(now);
@@ -173,6 +183,8 @@ impl NodeMonitor {
             ),
             client_errors,
             otlp_collisions,
+            input_anomalies,
+            memory_file_system,
             rule_collision: self.0.intake.rules().collisions().recent_collision(),
             spool_dir,
             spool,
@@ -199,21 +211,26 @@ impl NodeMonitor {
     fn unrepaired_carbon_drops(&self) -> Vec<CarbonDropStatus> {
         let delivery = &self.0.delivery;
         let replays = delivery.replays();
+        let is_accounted_for = |first, last: WallTime| {
+            replays.accounts_for_drops(TimeRange { first, last: last - DROP_START_TOLERANCE })
+        };
 
         let mut servers = self.0.carbon.counters();
         for server in &mut servers {
-            server.drops.retain(|drops| {
-                let is_repaired_overflow = drops.counter == OVERFLOW_COUNTER
-                    && replays.was_overflow_replayed(TimeRange {
-                        first: drops.first_ms + MAX_TIME_IN_CACHE,
-                        last: drops.last_ms - DROP_START_TOLERANCE,
-                    });
-                !is_repaired_overflow
-                    && !delivery.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms)
+            server.drops.retain_mut(|drops| match drops.unreplayed_cause() {
+                Some(ContactBreakCause::LatePointsDiscarded) => {
+                    // A competing consumer may have requested the same replay.
+                    drops.may_be_duplicates =
+                        drops.count <= 2 * replays.metrics_replayed_during(drops.range());
+                    true
+                }
+                None if is_accounted_for(drops.first_ms + MAX_TIME_IN_CACHE, drops.last_ms) => false,
+                _ => !delivery.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms),
             });
-            server
-                .gap
-                .take_if(|gap| delivery.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms));
+            server.gap.take_if(|gap| {
+                is_accounted_for(gap.first_ms, gap.last_ms)
+                    || delivery.was_replayed_manually(gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms)
+            });
         }
         servers
     }

@@ -73,6 +73,8 @@ pub enum ProblemKind {
     SpoolEstimatedFull,
     /// Another process holds a read transaction on the spool, so its write-ahead log fills the space.
     SpoolBlockedByReader,
+    /// The spool's file system keeps its files only in memory.
+    SpoolVolatile,
 
     /// A database rejects some samples.
     SamplesRejected,
@@ -128,6 +130,10 @@ pub enum ProblemKind {
     ClientClockSkew,
     /// Different sources write the same series.
     SeriesCollision,
+    /// Several values of a series get the same default timestamp.
+    TimestampsRepeated,
+    /// The metrics that a node forwards come back to it.
+    ForwardingLoop,
     /// Polls of a target are failing.
     PollFailed,
     /// A user's passcode hash file is unusable.

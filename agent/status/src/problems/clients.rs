@@ -32,7 +32,12 @@ struct ClientErrorKey<'a> {
 pub(super) fn diagnose_client_errors(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems = Vec::new();
     let mut groups: BTreeMap<_, Vec<&ClientErrorView>> = BTreeMap::new();
-    for client in status.client_errors.iter().chain(&status.otlp_collisions) {
+    for client in status
+        .client_errors
+        .iter()
+        .chain(&status.otlp_collisions)
+        .chain(&status.input_anomalies)
+    {
         // A client at its cardinality limit is reported separately.
         if client.reason == RejectionReason::TooManySeries.as_str() {
             continue;
@@ -124,9 +129,12 @@ fn client_group_problem(
     let subject = match error.kind {
         ClientErrorKind::Polls => ProblemSubject::Other(format!("polled {names}")),
         ClientErrorKind::Samples => ProblemSubject::Link(names),
-        ClientErrorKind::Lines | ClientErrorKind::Sessions | ClientErrorKind::Collisions => {
-            ProblemSubject::Client(names)
-        }
+        ClientErrorKind::Loop => ProblemSubject::Other(format!("forwarding loop through {names}")),
+        ClientErrorKind::Lines
+        | ClientErrorKind::Sessions
+        | ClientErrorKind::Collisions
+        | ClientErrorKind::Repetitions
+        | ClientErrorKind::Timestamps => ProblemSubject::Client(names),
     };
 
     let total = clients.iter().map(|client| client.count).sum();
@@ -142,7 +150,12 @@ fn client_group_problem(
 
     let kind = client_problem_kind(status, error);
     let start = clients.iter().map(|client| client.first_ms).min();
-    StatusProblem::new(kind, Severity::Warning, subject, text, remedy).with_start_time(start)
+    let severity = if error.kind == ClientErrorKind::Loop {
+        Severity::Critical
+    } else {
+        Severity::Warning
+    };
+    StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(start)
 }
 
 fn client_problem_kind(status: &NodeStatus, error: ClientErrorKey<'_>) -> ProblemKind {
@@ -150,6 +163,8 @@ fn client_problem_kind(status: &NodeStatus, error: ClientErrorKey<'_>) -> Proble
         ClientErrorKind::Lines => ProblemKind::InvalidLines,
         ClientErrorKind::Samples => ProblemKind::SamplesRejected,
         ClientErrorKind::Collisions => ProblemKind::SeriesCollision,
+        ClientErrorKind::Timestamps => ProblemKind::TimestampsRepeated,
+        ClientErrorKind::Loop | ClientErrorKind::Repetitions => ProblemKind::ForwardingLoop,
         ClientErrorKind::Polls => ProblemKind::PollFailed,
         ClientErrorKind::Sessions if error.reason == WRONG_LOGIN_REASON => ProblemKind::ClientLoginRejected,
         ClientErrorKind::Sessions if names_expired_certificate(status, error.reason) => {
@@ -222,6 +237,21 @@ fn client_text_and_remedy(
                 "add {} to `otlp_promote_resource_attributes`, or give each resource its own service.instance.id",
                 replace_backticks(reason)
             ),
+        ),
+        ClientErrorKind::Timestamps => (
+            format!(
+                "lines without a timestamp had to wait, and {count} got the same one as an earlier value; Graphite keeps only the last"
+            ),
+            "add a timestamp to each line at the sender".to_owned(),
+        ),
+        ClientErrorKind::Repetitions => (
+            "has been sending the same line, with the same timestamp, for over a minute; this may be a forwarding loop".to_owned(),
+            "check whether a next hop routes metrics back to this agent; `packetboat tap` shows the lines".to_owned(),
+        ),
+        ClientErrorKind::Loop => (
+            format!("{reason}, so metrics circulate and are counted as delivered"),
+            "correct the link's address, or the route that leads from its next hop back to this agent"
+                .to_owned(),
         ),
         ClientErrorKind::Polls => {
             (format!("metrics missing: {count} {polls} failed"), replace_backticks(reason))

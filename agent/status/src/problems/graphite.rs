@@ -6,7 +6,7 @@ use forwarder::humanize::ShellWord;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::{
-    GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState, ShortReplayWindow,
+    ContactBreakCause, GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState, ShortReplayWindow,
 };
 
 use super::catch_up::append_pace;
@@ -16,9 +16,7 @@ use super::{
     ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
     replace_backticks,
 };
-use crate::carbon::{
-    CarbonCounterGap, MAX_TIME_IN_CACHE, OVERFLOW_COUNTER, RecentCarbonDrops, STALE_COUNTER_THRESHOLD,
-};
+use crate::carbon::{CarbonCounterGap, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD};
 use crate::losses::{format_date, format_date_time, format_time_range};
 use crate::{LinkStatusView, NodeStatus};
 
@@ -86,6 +84,24 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
 
     let link = status.links.iter().find(|link| link.name == restart.link);
     let problem = match restart.state {
+        _ if restart.is_ongoing && restart.cause == ContactBreakCause::ReportsStopped => {
+            let text = format!("has stopped reporting behind a relay or proxy, so {deliveries} may be lost");
+            let remedy = "start carbon, and check its log. The replay starts after its second report. If this instance \
+                          was retired or is in another cluster, list the others in 'instances' of 'graphite_web'";
+            StatusProblem::new(
+                ProblemKind::DatabaseDropping,
+                Severity::Critical,
+                subject,
+                text,
+                remedy.to_owned(),
+            )
+            .with_phase(ProblemImpactTiming::Losing)
+        }
+        _ if restart.is_ongoing => {
+            let text = format!("{cause}; {deliveries} await a replay");
+            let remedy = "the replay starts once carbon has room, and reports no further loss".to_owned();
+            StatusProblem::new(ProblemKind::DatabaseRestarted, Severity::Info, subject, text, remedy)
+        }
         RestartRecoveryState::Waiting | RestartRecoveryState::Replaying => {
             let replay = status
                 .replays
@@ -210,12 +226,24 @@ fn carbon_drops_problem(
     let instances = format_name_list(drops.instances.iter().map(String::as_str));
     let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
     let command = format_replay_command(status, replay_from);
-    let remedy = if drops.counter == OVERFLOW_COUNTER {
-        format!("{}. If no automatic replay starts once the cache has room, run {command}", drops.remedy)
-    } else {
-        format!("{}. Then run {command}", drops.remedy)
+    let remedy = match drops.unreplayed_cause() {
+        None => format!(
+            "{}. If no automatic replay starts once the drops have ended, run {command}. If it gets none of these metrics, \
+             list the others in 'instances' of 'graphite_web'",
+            drops.remedy
+        ),
+        Some(ContactBreakCause::LatePointsDiscarded) => drops.remedy.clone(),
+        Some(_) => format!("{}. Then run {command}", drops.remedy),
     };
 
+    if drops.may_be_duplicates {
+        let text = format!(
+            "has discarded points that may be the duplicates of a replay, according to {}",
+            drops.counter
+        );
+        return StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Warning, subject, text, remedy)
+            .with_phase(ProblemImpactTiming::Past);
+    }
     if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
         return StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Critical, subject, text, remedy)

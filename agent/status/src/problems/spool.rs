@@ -277,6 +277,17 @@ pub(super) fn diagnose_filling_spool(status: &NodeStatus) -> impl Iterator<Item 
     diagnose_blocking_reader(status).into_iter().chain(space_problem)
 }
 
+/// A spool that a reboot would erase.
+pub(super) fn diagnose_volatile_spool(status: &NodeStatus) -> Option<StatusProblem> {
+    let text = format!("is on a {} file system, so a reboot loses the backlog", status.memory_file_system?);
+    let remedy =
+        "set `spool.dir` to a directory on a disk, or mount the disk before the agent starts".to_owned();
+    Some(
+        StatusProblem::new(ProblemKind::SpoolVolatile, Severity::Warning, spool_subject(), text, remedy)
+            .with_phase(ProblemImpactTiming::Future),
+    )
+}
+
 /// A spool that could not buffer an ordinary outage.
 fn diagnose_low_capacity(status: &NodeStatus) -> Option<StatusProblem> {
     let NodeStatus { spool, forecast, kind, .. } = status;

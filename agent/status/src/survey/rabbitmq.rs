@@ -184,7 +184,7 @@ impl RabbitMqApiClient<'_> {
         path: &str,
         login_remedy: &str,
     ) -> Result<Option<T>, NodeQueryError> {
-        let url: Uri = format!("{}/api/{path}", self.url)
+        let url: Uri = format!("{}/api/{path}", self.url.expose_secrets())
             .parse()
             .map_err(|_| self.unexpected_response_error("is not a valid address"))?;
         let is_expected_status: fn(StatusCode) -> bool = match path {

@@ -62,6 +62,8 @@ pub(super) enum GraphiteConnectionFailure {
     Starved(Duration),
     #[error("no response from the host for {}", RoundedDuration(DEAD_PATH_TIMEOUT))]
     HostUnresponsive,
+    #[error("this host's kernel does not report which bytes were acknowledged; remove `confirm: kernel`")]
+    SendQueueHidden,
 }
 
 impl GraphiteConnectionFailure {

@@ -37,7 +37,6 @@ pub(super) struct GraphitePool {
     name: String,
     settings: GraphitePoolSettings,
     endpoints: Vec<GraphiteEndpointState>,
-    spread: LoadBalancing,
     context: GraphitePoolContext,
     /// The bytes that the pump may send before the pool must advance.
     capacity: usize,
@@ -88,14 +87,13 @@ impl GraphitePool {
 
         let partition_count = match upstream.spread {
             LoadBalancing::ByName => upstream.endpoints.len(),
-            LoadBalancing::InTurn | LoadBalancing::Failover => 1,
+            LoadBalancing::Failover => 1,
         };
 
         Self {
             name: name.to_owned(),
             settings,
             endpoints,
-            spread: upstream.spread,
             context: GraphitePoolContext::new(GraphiteLeaseQueue::new(partition_count, on_long_name)),
             capacity: 0,
             full_since: None,
@@ -194,9 +192,7 @@ impl GraphitePool {
                 continue;
             };
 
-            if self.spread != LoadBalancing::InTurn
-                && index != self.context.queue.assigned_endpoints[partition]
-            {
+            if index != self.context.queue.assigned_endpoints[partition] {
                 let endpoint = &self.endpoints[index].endpoint;
                 tracing::debug!(link = self.name, %endpoint, "switching to another Graphite endpoint");
             }
@@ -214,28 +210,11 @@ impl GraphitePool {
             return None;
         }
 
-        let indexes_from = |start: usize| (start..endpoints.len()).chain(0..start);
-        match self.spread {
-            LoadBalancing::InTurn => {
-                let is_healthy = |&index: &usize| {
-                    !endpoints[index].has_failed(timer) && !endpoints[index].is_hung(timer.now)
-                };
-                let is_writable = |&index: &usize| endpoints[index].writable_bytes(timer) > 0;
-
-                // Lines wait for a busy endpoint rather than go to a hung one, which is the last resort.
-                match indexes_from(current_index).find(is_healthy) {
-                    Some(healthy_index) => indexes_from(healthy_index)
-                        .filter(is_healthy)
-                        .find(is_writable)
-                        .or(Some(healthy_index)),
-                    None => indexes_from(current_index).find(is_writable),
-                }
-            }
-            // Use the first endpoint that has not failed, but a hung one only as a last resort.
-            LoadBalancing::Failover | LoadBalancing::ByName => indexes_from(partition)
-                .filter(|&index| !endpoints[index].has_failed(timer))
-                .min_by_key(|&index| endpoints[index].is_hung(timer.now)),
-        }
+        // Use the first endpoint that has not failed, but a hung one only as a last resort.
+        (partition..endpoints.len())
+            .chain(0..partition)
+            .filter(|&index| !endpoints[index].has_failed(timer))
+            .min_by_key(|&index| endpoints[index].is_hung(timer.now))
     }
 
     /// Recomputes how many bytes the pump may send, and notifies it if capacity has returned.

@@ -52,6 +52,7 @@ fn broker_settings() -> StompSinkSettings {
         node: "us-east".into(),
         encoding: model::LinkEncoding::Plain,
         is_agent: false,
+        avoids_empty_messages: false,
         send_headers: vec![("x-queue-type".to_owned(), "quorum".to_owned())],
         window: StompSendWindow::new(Lane::Fresh),
         window_bytes: 100_000,

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
+use topology::model::self_metric_prefix;
 
 use super::{
     ANYCAST_HEADER, CLOSE_TIMEOUT, MAX_QUEUED_BYTES, StompSink, StompSinkSettings, borrow_headers,
     priority_header,
 };
+use crate::Clock;
 use crate::batch::Lane;
 use crate::sink::SinkEvent;
 use crate::stomp::{StompClientConnection, UpstreamSessionError};
@@ -150,11 +152,21 @@ fn queue_watermark(
     } else {
         &[("persistent", "true"), priority_header(envelope.lane), ANYCAST_HEADER]
     };
+
+    let mut body = Bytes::new();
+    let mut filler_header = None;
+    if settings.avoids_empty_messages {
+        let prefix = self_metric_prefix(&settings.node);
+        body = format!("{prefix}heartbeat 1 {}\n", Clock::system().now_seconds()).into();
+        filler_header = Some((wire::FILLER_HEADER, "true"));
+    }
+
     let headers = [(wire::WATERMARK_HEADER, watermark)]
         .into_iter()
+        .chain(filler_header)
         .chain(borrow_headers(&envelope.headers))
         .chain(borrow_headers(send_headers))
         .chain(default_headers.iter().copied());
 
-    connection.queue_send_frame(queue, headers, &Bytes::new());
+    connection.queue_send_frame(queue, headers, &body);
 }

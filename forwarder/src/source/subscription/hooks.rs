@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::SenderPolicy;
+use crate::WallTime;
 use crate::batch::{Batch, BatchOrigin, Epoch};
 use crate::clock::TimeRange;
 use crate::wire::{BrokerMessageEnvelope, SendSeq, SenderStatus};
@@ -24,11 +25,22 @@ pub struct SubscriptionHooks {
     pub senders: Option<Arc<dyn SenderPolicy>>,
 }
 
+/// Who has published a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BodySource {
+    /// A node, which has already accepted the lines.
+    Node,
+    /// Another program.
+    Producer {
+        /// The time in the message's headers, for lines without a timestamp.
+        published_at: Option<WallTime>,
+    },
+}
+
 /// Validates received lines, and stores what cannot be forwarded.
 pub trait LineValidator: Send + Sync {
-    /// Validates each line of `body`. `sender` is a human-readable description of its source. `is_from_node` means
-    /// that a node has already accepted these lines.
-    fn validate(&self, body: &[u8], sender: &str, is_from_node: bool) -> ValidatedBody;
+    /// Validates each line of `body`. `sender` is a human-readable description of its source.
+    fn validate(&self, body: &[u8], sender: &str, source: BodySource) -> ValidatedBody;
 
     /// Whether the sink validates batches from nodes itself. The subscription then leases them unchanged, so that the
     /// sink can deduplicate them by sequence number.

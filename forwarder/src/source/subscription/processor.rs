@@ -8,11 +8,13 @@ use bytes::Bytes;
 use memchr::{memchr, memrchr};
 
 use super::duplicates::InFlightDuplicateTracker;
+use super::hooks::BodySource;
 use super::senders::{SenderCheck, SenderViolationKind};
 use super::{
     BoxedMessageInProgressGuard, DeadLetterWrite, ReceivedMessageId, ReceivedMessageInfo, ReceivedWatermark,
     SubscriptionHooks,
 };
+use crate::WallTime;
 use crate::batch::{Batch, BatchEncoding, BatchPart, Lane, MAX_BATCH_RAW_BYTES, end_of_slot};
 use crate::clock::Clock;
 use crate::remote_write;
@@ -298,7 +300,12 @@ impl IncomingMessageProcessor {
         sender: MessageProvenance<'_>,
         content: &mut AcceptedContent,
     ) {
-        let is_from_node = !matches!(sender, MessageProvenance::Producer(_));
+        let source = match sender {
+            MessageProvenance::Producer(_) => {
+                BodySource::Producer { published_at: publication_time(message) }
+            }
+            MessageProvenance::OtherMesh(_) | MessageProvenance::OwnMesh(..) => BodySource::Node,
+        };
         let (lines, node_batch) = match sender {
             MessageProvenance::Producer(lines) | MessageProvenance::OtherMesh(lines) => (lines, None),
             MessageProvenance::OwnMesh(lines, batch) => (lines, Some(batch)),
@@ -307,7 +314,7 @@ impl IncomingMessageProcessor {
         let body = self
             .hooks
             .validator
-            .validate(lines, &self.describe_message(message), is_from_node);
+            .validate(lines, &self.describe_message(message), source);
 
         let valid_batches = match node_batch {
             Some(batch) if body.lines == lines => vec![batch],
@@ -425,8 +432,27 @@ fn build_plain_batch(body: Bytes, accepted_ms: RangeInclusive<i64>) -> Batch {
 
 /// The encoded watermark, if `message` carries nothing else.
 fn watermark_header(message: &MessageFrame) -> Option<&str> {
-    if !message.body.is_empty() || message.truncated_bytes > 0 {
+    let has_metrics = !message.body.is_empty() && message.headers.get(wire::FILLER_HEADER).is_none();
+    if has_metrics || message.truncated_bytes > 0 {
         return None;
     }
     message.headers.get(wire::WATERMARK_HEADER)
+}
+
+/// When `message` was published. RabbitMQ's `timestamp` is in seconds, and that of ActiveMQ and Artemis in milliseconds.
+fn publication_time(message: &MessageFrame) -> Option<WallTime> {
+    /// The year 2000. Brokers write 0 for a missing time.
+    const MIN_MS: i64 = 946_684_800_000;
+
+    let header = message
+        .headers
+        .get("timestamp_in_ms")
+        .or_else(|| message.headers.get("timestamp"))?;
+    let number: i64 = header.parse().ok()?;
+    let ms = if number < MIN_MS {
+        number.saturating_mul(1000)
+    } else {
+        number
+    };
+    if ms < MIN_MS { None } else { Some(WallTime(ms)) }
 }

@@ -57,7 +57,7 @@ impl MockReaderNode {
 }
 
 impl LineValidator for MockReaderNode {
-    fn validate(&self, body: &[u8], _: &str, _: bool) -> ValidatedBody {
+    fn validate(&self, body: &[u8], _: &str, _: BodySource) -> ValidatedBody {
         let text = String::from_utf8_lossy(body).into_owned();
         let (invalid_lines, valid_lines): (Vec<_>, Vec<_>) =
             text.lines().partition(|line| line.contains("bad"));

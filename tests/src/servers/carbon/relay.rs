@@ -73,13 +73,26 @@ impl CarbonRelayProcess {
     /// Starts carbon-c-relay with this configuration and no self-metrics. `extra_chars` lists extra characters to allow
     /// in names.
     pub fn start_carbon_c_relay(configuration: &str, extra_chars: &str) -> Self {
+        Self::start_carbon_c_relay_with(configuration, extra_chars, &["-s", "-q", "1000000"])
+    }
+
+    /// Starts a carbon-c-relay that forwards everything to `carbon`, queues 5,000 metrics, and reports every two seconds.
+    pub fn start_in_front_of(carbon: SocketAddr) -> Self {
+        let configuration = format!(
+            "cluster carbon forward {carbon};\nmatch * send to carbon;\nstatistics submit every 2 seconds;"
+        );
+        Self::start_carbon_c_relay_with(&configuration, "", &["-q", "5000"])
+    }
+
+    fn start_carbon_c_relay_with(configuration: &str, extra_chars: &str, flags: &[&str]) -> Self {
         let scratch = ScratchDir::new("carbon-c-relay");
         let line_port = TestPort::reserve();
         let text = format!("listen type linemode {} proto tcp;\n{configuration}", line_port.address());
 
         let mut command = ChildProcess::command("carbon-c-relay");
         command
-            .args(["-s", "-w", "1", "-q", "1000000", "-f"])
+            .args(flags)
+            .args(["-w", "1", "-f"])
             .arg(scratch.write("relay.conf", &text));
         command
             .arg("-c")

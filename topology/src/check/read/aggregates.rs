@@ -7,7 +7,8 @@ use strum::VariantArray as _;
 use super::quantities::{format_duration, parse_aggregate_interval, parse_aggregate_wait};
 use super::queues::read_declared_queue_name;
 use super::rules::{
-    PATTERNS, check_group_count, parse_rename_template, read_patterns, reject_regex_like_globs,
+    PATTERNS, check_group_count, parse_rename_template, read_capturing_patterns, read_patterns,
+    reject_regex_like_globs,
 };
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST, UnknownKeyAdvice};
 use super::value::{
@@ -116,7 +117,7 @@ fn read_aggregate(value: &ConfigValue<'_>, queues: &[QueueSettings]) -> ConfigCh
     let timing = read_interval_and_wait(&section);
 
     let patterns = section.read_required("match", "select the inputs, such as web.*.requests", |value| {
-        let patterns = read_patterns(value)?;
+        let patterns = read_capturing_patterns(value)?;
         reject_regex_like_globs(value, &patterns)?;
         Ok(patterns)
     })?;

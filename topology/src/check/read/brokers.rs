@@ -32,6 +32,11 @@ keys! { Broker:
         ConfigValueType::Flag,
         "Accept an agent's messages only from its own login, and enforce its `prefixes`. Requires RabbitMQ and `acks: end-to-end`.",
     ) => verifies_senders = ConfigValue::read_bool,
+    ConfigKeySpec::new(
+        "external",
+        ConfigValueType::Flag,
+        "Somebody else runs this broker. It gets no bundle and no generated credentials, and its queues get no empty messages.",
+    ) => stomp.is_external = ConfigValue::read_bool,
     ConfigKeySpec::new("headers", ConfigValueType::Map(HEADER_KEYS), "Extra headers for the broker."),
     ConfigKeySpec::new(
         "management",

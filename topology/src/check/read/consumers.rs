@@ -13,8 +13,7 @@ use super::spools::{self, SpoolSettingsDraft};
 use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error, parse_error};
 use super::{addresses, graphite, graphite_web, prometheus, rules, tls};
 use crate::model::{
-    Consumer, DatabaseUpstream, Endpoint, HashRing, HoldRetention, HttpUrl, LoadBalancing, QueueSettings,
-    StompUpstream,
+    Consumer, DatabaseUpstream, Endpoint, HashRing, HoldRetention, HttpUrl, QueueSettings, StompUpstream,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
@@ -28,7 +27,7 @@ pub(crate) const KEYS: &[ConfigKeySpec] = &[
             ConfigValueType::List(&ConfigValueType::Text),
             ConfigValueType::Map(graphite::RING_KEYS),
         ]),
-        "Interchangeable Graphite addresses, such as 127.0.0.1:2003, or a sharded cluster with a consistent hash \
+        "A Graphite address such as 127.0.0.1:2003, a list of them for failover, or a sharded cluster with a consistent hash \
          `ring`.",
     ),
     ConfigKeySpec::new(
@@ -41,6 +40,7 @@ pub(crate) const KEYS: &[ConfigKeySpec] = &[
         "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, \
          prometheus+https://HOST/api/v1/write, or a map with a `url`.",
     ),
+    graphite::SPREAD,
     graphite::CONNECTIONS,
     graphite::CONFIRM,
     ConfigKeySpec::new(
@@ -104,12 +104,9 @@ impl<'c> ConsumerConfigDraft<'c> {
 
         let ring = read_ring_and_spool(&section, name);
         let database = match &ring {
-            Ok(Some((ring, _))) => graphite::read_graphite_database(
-                &section,
-                ring.endpoints(),
-                LoadBalancing::Failover,
-                DEFAULT_GRAPHITE_CONNECTIONS,
-            ),
+            Ok(Some((ring, _))) => {
+                graphite::read_graphite_database(&section, ring.endpoints(), DEFAULT_GRAPHITE_CONNECTIONS)
+            }
             Ok(None) => read_consumer_database(&section),
             Err(_) => None,
         };
@@ -177,6 +174,7 @@ fn read_ring_and_spool<'c>(
         && matches!(value.node(), YamlNode::Map(_))
         && !section.has_key("to")
     {
+        section.report_inapplicable_keys(&["spread"], "a ring");
         let ring = graphite::read_ring(value);
         let spool = SpoolSettingsDraft::read(section, name);
         return Ok(Some((ring?, spool?)));
@@ -198,7 +196,6 @@ fn read_consumer_database(section: &ConfigSection<'_>) -> Option<DatabaseUpstrea
         return graphite::read_graphite_database(
             section,
             endpoints.unwrap_or_default(),
-            LoadBalancing::InTurn,
             DEFAULT_GRAPHITE_CONNECTIONS,
         );
     };
@@ -218,7 +215,6 @@ fn read_consumer_database(section: &ConfigSection<'_>) -> Option<DatabaseUpstrea
         return graphite::read_graphite_database(
             section,
             endpoints.unwrap_or_default(),
-            LoadBalancing::InTurn,
             DEFAULT_GRAPHITE_CONNECTIONS,
         );
     }
@@ -231,7 +227,7 @@ fn read_consumer_database(section: &ConfigSection<'_>) -> Option<DatabaseUpstrea
     let database = prometheus::read_remote_write_database(&connection, url.ok())?;
 
     section.report_inapplicable_keys(
-        &["connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
+        &["spread", "connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
         "Prometheus remote write",
     );
     Some(database)

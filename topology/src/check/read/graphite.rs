@@ -19,6 +19,12 @@ use crate::yaml::YamlNode;
 /// A larger pool does not make carbon faster.
 const MAX_CONNECTIONS: usize = 64;
 
+pub(crate) const SPREAD: ConfigKeySpec = ConfigKeySpec::new(
+    "spread",
+    ConfigValueType::Choice(&SPREAD_MODES),
+    "How to choose among Graphite servers: the first healthy one (default), or by hashing the metric name.",
+);
+
 pub(crate) const CONNECTIONS: ConfigKeySpec = ConfigKeySpec::new(
     "connections",
     ConfigValueType::Count(MAX_CONNECTIONS),
@@ -42,6 +48,8 @@ const DEFAULT_REPLAY_WINDOW: Duration = Duration::from_secs(600);
 /// The ports of carbon-aggregator in the default carbon.conf.
 const AGGREGATOR_PORTS: [u16; 2] = [2023, 2024];
 
+const SPREAD_MODES: [(&str, LoadBalancing); 2] =
+    [("failover", LoadBalancing::Failover), ("by_name", LoadBalancing::ByName)];
 const CONFIRM_MODES: [(&str, GraphiteConfirmMode); 2] =
     [("half-close", GraphiteConfirmMode::HalfClose), ("kernel", GraphiteConfirmMode::Kernel)];
 
@@ -100,9 +108,11 @@ const RING_FIX: &str = "list the carbon-caches, such as [a:2003:1, b:2003:1]";
 pub(crate) fn read_graphite_database(
     section: &ConfigSection<'_>,
     endpoints: Vec<Endpoint>,
-    spread: LoadBalancing,
     default_connections: usize,
 ) -> Option<DatabaseUpstream> {
+    let spread = section
+        .read_if_valid("spread", |value| value.read_choice(&SPREAD_MODES))
+        .unwrap_or(LoadBalancing::Failover);
     let connections = section
         .read_if_valid("connections", |value| value.read_positive_integer(MAX_CONNECTIONS))
         .unwrap_or(default_connections);

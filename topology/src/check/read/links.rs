@@ -14,8 +14,8 @@ use super::value::{
 use super::{addresses, bandwidth, graphite, graphite_web, prometheus, quantities, queues, rules, tls};
 use crate::groups::find_duplicates;
 use crate::model::{
-    DatabaseUpstream, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, LoadBalancing, NamePattern,
-    QueueSettings, SUBSCRIBERS_LINK_NAME, SpoolSettings, Upstream,
+    DatabaseUpstream, Endpoint, HashRing, HttpUrl, Link, LinkEncoding, NamePattern, QueueSettings,
+    SUBSCRIBERS_LINK_NAME, SpoolSettings, Upstream,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
@@ -27,8 +27,7 @@ keys! { Link:
         "The next hop: a broker, an agent, graphite://HOST:PORT, or prometheus+https://HOST/api/v1/write. List \
          several agents or Graphite servers for failover.",
     ),
-    ConfigKeySpec::new("spread", ConfigValueType::Choice(&SPREAD_MODES), "How to choose among Graphite servers: the first healthy one \
-        (default), or by hashing the metric name."),
+    graphite::SPREAD,
     ConfigKeySpec::new("graphite", ConfigValueType::Map(graphite::RING_KEYS), "A Graphite cluster with a hash ring, instead of `to`."),
     ConfigKeySpec::new("name", ConfigValueType::Text, "The name of the link and its backlog. Default: the next hop's name."),
     ConfigKeySpec::new(
@@ -74,8 +73,6 @@ const ENCODINGS: [(&str, LinkEncoding); 4] = [
     ("remote_write", LinkEncoding::RemoteWrite),
     ("columnar", LinkEncoding::Columnar),
 ];
-const SPREAD_MODES: [(&str, LoadBalancing); 2] =
-    [("failover", LoadBalancing::Failover), ("by_name", LoadBalancing::ByName)];
 
 /// A next hop, a map, or a list of them.
 pub(crate) const SHAPE: ConfigValueType = ConfigValueType::AnyOf(&[
@@ -241,16 +238,8 @@ fn read_link_database(
         Ok(LinkTarget::Ring(ring)) => ring.endpoints(),
         Ok(LinkTarget::Prometheus(_) | LinkTarget::Nodes(_)) | Err(_) => Vec::new(),
     };
-    let spread = connection
-        .section
-        .read_if_valid("spread", |value| value.read_choice(&SPREAD_MODES))
-        .unwrap_or(LoadBalancing::Failover);
-    let graphite = graphite::read_graphite_database(
-        &connection.section,
-        endpoints,
-        spread,
-        DEFAULT_GRAPHITE_CONNECTIONS,
-    );
+    let graphite =
+        graphite::read_graphite_database(&connection.section, endpoints, DEFAULT_GRAPHITE_CONNECTIONS);
 
     let url = match target {
         Ok(LinkTarget::Prometheus(url)) => Some(url.clone()),

@@ -3,13 +3,14 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use md5::{Digest, Md5};
+
 use super::connections::CredentialSettings;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType, TEXT_OR_LIST};
 use super::value::{ConfigCheckResult, ConfigValue, collect_all_results};
 use super::{addresses, labels, name_templates, quantities, tls};
 use crate::model::{
-    Endpoint, ExporterScrapeSettings, HttpUrl, MetricNameTemplate, PollSettings, PollTarget,
-    write_sanitized_segment,
+    ExporterScrapeSettings, HttpUrl, MetricNameTemplate, PollSettings, PollTarget, write_sanitized_segment,
 };
 
 const KEYS: &[ConfigKeySpec] = &[
@@ -67,22 +68,48 @@ pub(crate) fn read_polls(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<PollS
     )?;
     let mut polls = entries.concat();
 
-    // Only exporters that share host and port need the path in their names.
-    let mut targets_per_endpoint: HashMap<Endpoint, usize> = HashMap::new();
-    for poll in &polls {
-        *targets_per_endpoint
-            .entry(poll.target.endpoint().clone())
-            .or_default() += 1;
-    }
-    for poll in &mut polls {
-        if let PollTarget::Prometheus(ExporterScrapeSettings { url, instance, .. }) = &mut poll.target
-            && targets_per_endpoint[&url.endpoint] == 1
-        {
-            *instance = url.endpoint.to_string();
+    shorten_instances(&mut polls);
+    Ok(polls)
+}
+
+/// The `instance` label that is unique among all URLs. URLs that differ only in a secret are told apart by a checksum,
+/// which is too short to reveal it.
+fn full_instance(url: &HttpUrl) -> String {
+    let path = url.redacted_path();
+    match path.as_str() {
+        "/metrics" => url.endpoint.to_string(),
+        _ if path == url.path => format!("{}{path}", url.endpoint),
+        _ => {
+            let checksum = Md5::digest(&url.path);
+            format!("{}{path}#{:02x}{:02x}{:02x}", url.endpoint, checksum[0], checksum[1], checksum[2])
         }
     }
+}
 
-    Ok(polls)
+/// Removes the path or the checksum from each `instance` label that is unique without it.
+fn shorten_instances(polls: &mut [PollSettings]) {
+    let candidates =
+        |url: &HttpUrl| [url.endpoint.to_string(), format!("{}{}", url.endpoint, url.redacted_path())];
+    let mut exporters: Vec<_> = polls
+        .iter_mut()
+        .filter_map(|poll| match &mut poll.target {
+            PollTarget::Prometheus(exporter) => Some(exporter),
+            PollTarget::Munin { .. } => None,
+        })
+        .collect();
+
+    let mut uses: HashMap<String, usize> = HashMap::new();
+    for candidate in exporters.iter().flat_map(|exporter| candidates(&exporter.url)) {
+        *uses.entry(candidate).or_default() += 1;
+    }
+    for exporter in &mut exporters {
+        let shortest = candidates(&exporter.url)
+            .into_iter()
+            .find(|candidate| uses[candidate] == 1);
+        if let Some(shortest) = shortest.filter(|shortest| shortest.len() < exporter.instance.len()) {
+            exporter.instance = shortest;
+        }
+    }
 }
 
 /// The targets seen so far.
@@ -196,9 +223,8 @@ fn read_exporter_targets<'c>(
 
     let targets = urls.read_each("list the exporters, such as [web1:9100, web2:9100]", |value| {
         let url = value.parse(addresses::parse_exporter_url)?;
-        let path = if url.path == "/metrics" { "" } else { &url.path };
         let exporter = ExporterScrapeSettings {
-            instance: format!("{}{path}", url.endpoint),
+            instance: full_instance(&url),
             url,
             job: job.clone(),
             name: name.clone(),
@@ -256,6 +282,14 @@ mod tests {
         let every = |poll| parse_agent(&format!("poll: {poll}")).poll[0].every;
         assert_eq!([every("{ munin: a }"), every(urls)], [60, 15].map(Duration::from_secs));
         parse_agent("listen: { http: 127.0.0.1:1 }, poll: { munin: w }");
+    }
+
+    #[test]
+    fn targets_that_differ_only_in_a_token_stay_distinct_without_revealing_it() {
+        let targets = targets("{ prometheus: ['http://a:1/m?token=hunter2', 'http://a:1/m?token=hunter3'] }");
+
+        assert_ne!(targets[0], targets[1]);
+        assert!(!targets.concat().contains("hunter"), "{targets:?}");
     }
 
     #[test]

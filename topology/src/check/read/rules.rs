@@ -14,6 +14,7 @@ use crate::names::escape_for_message;
 use crate::text::{has_stray_invisible_char, is_invisible};
 use crate::yaml::YamlNode;
 
+const PATTERNS_FIX: &str = "use patterns such as [cpu.*, disk.**]";
 pub(crate) const PATTERNS: ConfigValueType =
     ConfigValueType::AnyOf(&[ConfigValueType::Scalar, ConfigValueType::List(&ConfigValueType::Scalar)]);
 
@@ -151,7 +152,11 @@ fn read_rule_entry(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<Rule>> {
         );
     }
 
-    let action_patterns = read_patterns(action_value)?;
+    let action_patterns = if action_key == "rename" {
+        read_capturing_patterns(action_value)?
+    } else {
+        read_patterns(action_value)?
+    };
     reject_regex_like_globs(action_value, &action_patterns)?;
 
     for (option_key, required_action) in ACTION_OPTIONS {
@@ -328,9 +333,27 @@ fn parse_allowed_characters(text: &str) -> ConfigParseResult<String> {
     invalid_text_error(text, "contains whitespace or non-ASCII characters", "use characters such as '/%'")
 }
 
-/// One pattern or a list of them.
+/// One pattern or a list of them, which select metrics.
 pub(crate) fn read_patterns(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<NamePattern>> {
-    value.read_each("use patterns such as [cpu.*, disk.**]", read_pattern)
+    value.read_each(PATTERNS_FIX, |item| {
+        let pattern = read_pattern(item)?;
+        if pattern.matches_all_by_accident() {
+            let message = format!(
+                "`{}` matches every name because it matches an empty string",
+                escape_for_message(pattern.as_str())
+            );
+            return Err(item.report_error(
+                message,
+                "look for an empty alternative or group, or write \"**\" to match every metric",
+            ));
+        }
+        Ok(pattern)
+    })
+}
+
+/// Like [`read_patterns`], for patterns whose matches are replaced. An empty match, as of `regex ^`, is useful there.
+pub(super) fn read_capturing_patterns(value: &ConfigValue<'_>) -> ConfigCheckResult<Vec<NamePattern>> {
+    value.read_each(PATTERNS_FIX, read_pattern)
 }
 
 fn read_pattern(value: &ConfigValue<'_>) -> ConfigCheckResult<NamePattern> {
@@ -420,6 +443,11 @@ mod tests {
             ),
             ("[{ drop: a, to: b }]", "[0].to: cannot be combined with `drop`; remove it, or use `rename`"),
             ("[{ keep: [up, node_.*] }]", "[0].keep: `node_.*` is a regular expression; write `node_*`"),
+            (
+                "[{ drop: regex debug| }]",
+                "[0].drop: `regex debug|` matches every name because it matches an empty string; look for an empty alternative \
+                 or group, or write \"**\" to match every metric",
+            ),
             (
                 "[{ drop: regex (a }]",
                 "[0].drop: `regex (a` is not a valid regular expression: unclosed group; see docs/reference/rules.md for the \

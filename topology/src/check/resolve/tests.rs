@@ -237,7 +237,7 @@ fn an_invalid_node_is_reported_once() {
     assert_errors(
         "mesh: m\nbrokers: { eu: 7 }\nagents: { a: { forward: { to: eu } } }",
         "line 2: brokers.eu: is the number 7, but must be a map; use a map with keys like `urls`, `vhost`, `login`, \
-             `passcode_file`, `tls`, `prefer_first`, `acks`, `verify_senders`, `headers`, `management`",
+             `passcode_file`, `tls`, `prefer_first`, `acks`, `verify_senders`, `external`, `headers`, `management`",
     );
     assert_errors(
         "mesh: m\nagents: { a: { forward: { to: b } }, b: [] }",

@@ -125,7 +125,7 @@ async fn if_a_commit_fails_a_tls_client_is_reset() {
 
 /// Anyone on the network path can close a connection and truncate `a 1700` to `a 17`.
 #[tokio::test]
-async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored() {
+async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_rejected() {
     let mut agent = GraphiteTestAgent::new().await;
     let tls = TlsFixture::new();
     let address = add_tls_listener(&mut agent, &tls).await;
@@ -140,7 +140,7 @@ async fn a_truncated_stream_gets_no_receipt_and_its_unfinished_line_is_ignored()
 
     assert_eq!(wait_for_tls_close(&mut client).await, CloseKind::Reset);
     assert_eq!(agent.wait_for_lines(1).await, "a 1 1700000001\n");
-    assert_eq!(agent.spool.report().await.unwrap().dead_letters, 0);
+    assert_eq!(agent.spool.report().await.unwrap().dead_letters, 1);
 }
 
 #[tokio::test]

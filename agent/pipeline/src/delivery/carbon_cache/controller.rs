@@ -33,6 +33,9 @@ const SLOWEST_RATE: f64 = 100.0;
 const CAUTIOUS_SPEED: f64 = 0.5;
 /// A link that has used nearly all of its rate is treated as if it had used all of it.
 const USAGE_TOLERANCE: f64 = 1.1;
+/// After drops at a relay, the pace is limited to this fraction of the rate that has caused them.
+const RELAY_BACKOFF_FACTOR: f64 = 0.5;
+const MAX_RELAY_REPORT_DELAY: Duration = Duration::from_secs(3 * 60);
 /// An instance that has missed this many reports, while others report, is dead.
 const MISSED_REPORTS_UNTIL_DEAD: u32 = 4;
 
@@ -190,6 +193,18 @@ pub(super) struct LinkRate {
     used_rate: f64,
     /// The lines that it had sent at the last report, and when that arrived.
     last_sample: Option<(f64, Instant)>,
+    /// When the link last sent enough backlog to matter, and at what rate.
+    last_catch_up: Option<(f64, Instant)>,
+    relay_limit: Option<RelayRateLimit>,
+}
+
+/// The rate that a relay can probably forward, which carbon's cache does not reveal.
+#[derive(Debug, Clone, Copy)]
+struct RelayRateLimit {
+    rate: f64,
+    /// The timestamp of the relay's latest report of drops.
+    report: i64,
+    lowered_at: Instant,
 }
 
 impl LinkRate {
@@ -202,6 +217,8 @@ impl LinkRate {
             usual_rate: 0.0,
             used_rate: 0.0,
             last_sample: None,
+            last_catch_up: None,
+            relay_limit: None,
         }
     }
 
@@ -220,6 +237,9 @@ impl LinkRate {
     /// Takes one step, for a new report.
     pub(super) fn on_report(&mut self, budget: &CacheBudget, usage: PaceUsage, now: Instant) {
         self.measure(usage, budget.interval, now);
+        if self.is_catching_up() {
+            self.last_catch_up = Some((self.used_rate, now));
+        }
         self.is_cache_full = false;
 
         let mut rate =
@@ -228,7 +248,28 @@ impl LinkRate {
             // A catch-up starts at the cautious rate, if the cache can take that for a whole interval.
             rate = rate.max(self.cautious_rate().min(budget.limits.fill_rate / self.writers));
         }
+        self.relay_limit.take_if(|limit| now - limit.lowered_at > QUERY_RANGE);
+        if let Some(limit) = self.relay_limit {
+            rate = rate.min(limit.rate);
+        }
         self.extra_rate = rate.max(self.slowest_rate());
+    }
+
+    /// Slows down if a recent catch-up may have caused the drops in a relay's `report`. Its replay would be dropped too.
+    pub(super) fn on_relay_drops(&mut self, report: i64, now: Instant) {
+        if self.relay_limit.is_some_and(|limit| limit.report >= report) {
+            return;
+        }
+        let Some((rate, caught_up_at)) = self.last_catch_up.take() else {
+            return;
+        };
+        if now - caught_up_at > MAX_RELAY_REPORT_DELAY {
+            return;
+        }
+
+        let rate = RELAY_BACKOFF_FACTOR * rate;
+        self.relay_limit = Some(RelayRateLimit { rate, report, lowered_at: now });
+        self.extra_rate = self.extra_rate.min(rate).max(self.slowest_rate());
     }
 
     /// Slows down as soon as any instance is above its target.

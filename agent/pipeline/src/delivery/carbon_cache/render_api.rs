@@ -10,6 +10,8 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use topology::model::GraphiteWebSettings;
 
+use super::relays::{RelayDropCounter, convert_total_to_counts};
+
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
@@ -23,10 +25,24 @@ pub struct RenderApiSeries {
 }
 
 impl RenderApiSeries {
-    /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`.
+    /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`, or in one of carbon-relay-ng.
     pub fn instance_name(&self, prefix: &str) -> &str {
-        let path = self.target.strip_prefix(prefix).unwrap_or_default();
-        path.split('.').nth(2).unwrap_or(&self.target)
+        let name = match self.target.strip_prefix(prefix) {
+            Some(path) => path.split('.').nth(2),
+            None => self
+                .target
+                .split('.')
+                .find_map(|segment| segment.strip_prefix("instance_is_")),
+        };
+        name.unwrap_or(&self.target)
+    }
+
+    /// Whether the target ends with the segments of `name`, or has them before its last segment.
+    pub fn has_name(&self, name: &str) -> bool {
+        let parent = self.target.rsplit_once('.').map_or("", |(parent, _)| parent);
+        [&self.target, parent]
+            .iter()
+            .any(|path| path.strip_suffix(name).is_some_and(|start| start.ends_with('.')))
     }
 
     /// The age of the data point at `index`.
@@ -39,7 +55,7 @@ impl RenderApiSeries {
 
 /// Queries graphite-web. Implemented by [`HttpRenderApi`] and by the simulated Graphite.
 pub trait RenderApi: Send + Sync {
-    /// The series that match the `targets` below the prefix of `web`, over the last `hours`.
+    /// The series that match the `targets`, over the last `hours`. The drops of a relay are counts per report.
     fn fetch<'a>(
         &'a self,
         web: &'a GraphiteWebSettings,
@@ -60,9 +76,10 @@ impl RenderApi for HttpRenderApi {
         hours: u32,
     ) -> BoxFuture<'a, Result<Vec<RenderApiSeries>>> {
         Box::pin(async move {
-            let mut url = format!("{}/render?format=json&noCache=true&from=-{hours}h", web.url);
+            let mut url =
+                format!("{}/render?format=json&noCache=true&from=-{hours}h", web.url.expose_secrets());
             for target in targets {
-                url += &format!("&target={}.{target}", web.prefix);
+                url += &format!("&target={target}");
             }
             let url: Uri = url.parse()?;
 
@@ -81,6 +98,11 @@ impl RenderApi for HttpRenderApi {
                 .map_err(|_| anyhow!("the response is not from its render API"))?;
 
             series.retain(|series| web.includes_instance(series.instance_name(&web.prefix)));
+            for series in &mut series {
+                if RelayDropCounter::of(series).is_some_and(|counter| counter.is_total) {
+                    convert_total_to_counts(series);
+                }
+            }
             Ok(series)
         })
     }

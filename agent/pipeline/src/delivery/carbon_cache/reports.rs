@@ -8,7 +8,8 @@ use std::time::Duration;
 use forwarder::{TimeRange, WallTime};
 
 use super::render_api::RenderApiSeries;
-use crate::delivery::replay::CacheOverflow;
+use crate::delivery::replay::ReportedLoss;
+use crate::delivery::replay::state::ContactBreakCause;
 
 const SIZE: &str = "cache.size";
 /// Only go-carbon reports its limit.
@@ -27,13 +28,13 @@ const NEARLY_FULL: f64 = 0.9;
 /// A cache with fewer series is keeping up, and its update rate does not show its capacity.
 const MIN_SERIES_FOR_PASS_TIME: f64 = 1000.0;
 
-/// The targets to query, below carbon's prefix.
-pub(super) fn targets() -> Vec<String> {
+/// The targets to query.
+pub(super) fn targets(prefix: &str) -> Vec<String> {
     let names = [SIZE, MAX_SIZE, OVERFLOW]
         .into_iter()
         .chain(CACHED_SERIES)
         .chain(UPDATES);
-    names.map(|name| format!("agents.*.{name}")).collect()
+    names.map(|name| format!("{prefix}.agents.*.{name}")).collect()
 }
 
 /// Values by timestamp.
@@ -197,7 +198,7 @@ impl InstanceReports {
     }
 
     /// The period in which the cache has dropped metrics, according to the reports after the timestamp `since`.
-    pub(super) fn find_overflow(&self, since: i64, now: WallTime) -> Option<CacheOverflow> {
+    pub(super) fn find_overflow(&self, since: i64, now: WallTime) -> Option<ReportedLoss> {
         let interval = self.interval();
 
         let mut timestamps = Vec::new();
@@ -222,16 +223,67 @@ impl InstanceReports {
         let first = timestamps.iter().map(|&(first, _)| first).min()?;
         let last = timestamps.iter().map(|&(_, last)| last).max()?;
 
+        Some(self.loss_between(ContactBreakCause::CacheOverflow, first, last, now))
+    }
+
+    /// A loss between the reports with the timestamps `first` and `last`.
+    pub(super) fn loss_between(
+        &self,
+        cause: ContactBreakCause,
+        first: i64,
+        last: i64,
+        now: WallTime,
+    ) -> ReportedLoss {
         // Both `self.now` and the timestamps of the reports are rounded down to a step.
-        let step = Duration::from_secs(self.step.unsigned_abs());
-        Some(CacheOverflow {
+        let step = self.step_duration();
+        ReportedLoss {
+            cause,
             instance: self.name.clone(),
             last_report: last,
             range: TimeRange {
                 first: now - self.age(first) - 2 * step,
                 last: now - self.age(last) + step,
             },
-        })
+        }
+    }
+
+    pub(super) fn first_report(&self) -> Option<i64> {
+        self.sizes.keys().next().copied()
+    }
+
+    /// The timestamps of the reports before and after each missing one.
+    pub(super) fn gaps(&self) -> Vec<(i64, i64)> {
+        let max_distance = LATE_REPORT_INTERVALS * self.interval() as f64;
+        let neighbours = self
+            .consecutive_sizes()
+            .map(|((earlier, _), (later, _))| (earlier, later));
+        neighbours
+            .filter(|(earlier, later)| (later - earlier) as f64 > max_distance)
+            .collect()
+    }
+
+    /// Whether the next report is later than a pass over the cache can explain.
+    pub(super) fn has_stopped_reporting(&self) -> bool {
+        self.silence() >= self.max_report_delay() + self.pass_time().unwrap_or_default()
+    }
+
+    /// The earliest start of a process whose first report has this `timestamp`.
+    pub(super) fn earliest_start_before(&self, timestamp: i64, now: WallTime) -> WallTime {
+        now - self.age(timestamp) - self.max_report_delay()
+    }
+
+    /// The earliest start of a process whose first report is not visible yet.
+    pub(super) fn earliest_unreported_start(&self, now: WallTime) -> WallTime {
+        now - self.max_report_delay() - self.pass_time().unwrap_or_default()
+    }
+
+    /// A report is written after an interval, and may only become visible with the next one.
+    fn max_report_delay(&self) -> Duration {
+        2 * self.interval_duration() + self.step_duration()
+    }
+
+    fn step_duration(&self) -> Duration {
+        Duration::from_secs(self.step.unsigned_abs())
     }
 
     fn consecutive_sizes(&self) -> impl Iterator<Item = ((i64, f64), (i64, f64))> {

@@ -3,7 +3,7 @@ use forwarder::pace::{BacklogState, CacheFeedback, Traffic};
 use topology::catch_up::{CatchUpPolicy, PaceSettings};
 use topology::model::{HttpUrl, TlsClientSettings};
 
-use super::render_api::RenderApiSeries;
+use super::relays::convert_total_to_counts;
 use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -61,6 +61,10 @@ impl Writer {
         Self { follower, pacer }
     }
 
+    fn ongoing_loss(&self) -> Option<ContactBreakCause> {
+        self.follower.replays.ongoing_loss("c1").map(|loss| loss.cause)
+    }
+
     /// Sends at these rates for a minute, and then polls `response`. Returns the rounded rate and whether replays wait.
     async fn step(&mut self, [usual, extra]: [u64; 2], response: &[RenderApiSeries]) -> Option<(f64, bool)> {
         sleep(MINUTE).await;
@@ -72,8 +76,7 @@ impl Writer {
         self.pacer.charge_batch(Traffic::Fresh, Lane::Fresh, 60 * usual);
         self.pacer.charge_batch(Traffic::Backlog, Lane::Backlog, 60 * extra);
 
-        self.follower
-            .on_reports(&reports::parse(response, "carbon"), &Clock::system());
+        self.follower.on_response(response, &Clock::system());
         let CacheFeedback { extra_rate, is_cache_full } = self.pacer.feedback()?;
         Some((extra_rate?.round(), is_cache_full))
     }
@@ -168,7 +171,7 @@ async fn a_silent_instance_that_was_nearly_full_stays_overdue() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_first_poll_does_not_raise_the_pace() {
     let mut writer = Writer::new(1);
-    writer.follower.on_reports(&[], &Clock::system());
+    writer.follower.on_response(&[], &Clock::system());
     assert_eq!(writer.pacer.feedback().unwrap().extra_rate, Some(1000.0));
     assert_eq!(writer.step([0, 0], &[]).await, None);
 }
@@ -181,9 +184,9 @@ async fn an_overflow_is_remembered_if_a_later_report_overwrites_its_count() {
     writer.step([0, 0], &response).await;
 
     writer.step([0, 0], &go_carbon("a", &[0.0])).await;
-    assert!(writer.follower.links[0].overflow.is_some());
+    assert_eq!(writer.ongoing_loss(), Some(ContactBreakCause::CacheOverflow));
     writer.step([0, 0], &go_carbon("a", &[0.0, 0.0])).await;
-    assert!(writer.follower.links[0].overflow.is_none(), "its replay has been requested");
+    assert_eq!(writer.ongoing_loss(), None, "its replay has been requested");
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,4 +244,121 @@ fn an_overflow_is_found_once_even_if_it_has_dropped_its_own_report() {
 
     let restarted = go_carbon("a", &[5e5, 5e5, MISSING, 0.0]);
     assert_eq!(reports::parse(&restarted, "carbon")[0].find_overflow(0, now), None);
+}
+
+/// The causes of the losses in `response`, with servers whose contact has been unbroken for these minutes.
+fn loss_causes(response: &[RenderApiSeries], contact_minutes: &[Option<u32>]) -> Vec<ContactBreakCause> {
+    let now = Clock::system().now();
+    let evidence = LossEvidence {
+        response,
+        web: &Writer::new(1).follower.web,
+        caches: &reports::parse(response, "carbon"),
+        contact_times: contact_minutes
+            .iter()
+            .map(|minutes| minutes.map(|minutes| now - MINUTE * minutes))
+            .collect(),
+        now,
+    };
+    evidence.find_losses(0).iter().map(|loss| loss.cause).collect()
+}
+
+/// One cache per word, and one minute per character, with `.` for a missing report.
+fn caches(reports: &str) -> Vec<RenderApiSeries> {
+    let mut response = Vec::new();
+    for (index, word) in reports.split(' ').enumerate() {
+        let sizes: Vec<_> = word
+            .chars()
+            .map(|char| if char == '.' { MISSING } else { 0.0 })
+            .collect();
+        response.extend(go_carbon(&index.to_string(), &sizes));
+    }
+    response
+}
+
+#[tokio::test]
+async fn a_gap_in_the_reports_is_a_loss_only_if_the_connection_did_not_show_it() {
+    use ContactBreakCause::{ReportMissing, ReportsStopped};
+
+    for (case, reports, contact_minutes, expected) in [
+        ("late", "xxxxx..", &[Some(60)][..], &[][..]),
+        ("down behind a relay", "xxxx...", &[Some(60)], &[ReportsStopped]),
+        ("one shard is down behind a relay", "xxxx... xxxxxxx", &[Some(60)], &[ReportsStopped]),
+        ("down behind two relays", "xxxx...", &[Some(60), None], &[ReportsStopped]),
+        ("restarted behind a relay", "xxxx.xx", &[Some(60)], &[ReportMissing]),
+        ("replaced behind a relay", "xxxx.... ......xx", &[Some(60)], &[ReportMissing]),
+        ("down", "xxxx...", &[None], &[]),
+        ("has just started", "xxxx......", &[Some(2)], &[]),
+        ("restarted", "xxxx....xx", &[Some(3)], &[]),
+        ("one shard of a ring is down", "xxxx... xxxxxxx", &[None, Some(60)], &[]),
+        ("never reports", ".......", &[Some(60)], &[]),
+    ] {
+        assert_eq!(loss_causes(&caches(reports), contact_minutes), expected, "{case}");
+    }
+}
+
+#[tokio::test]
+async fn the_drops_of_each_relay_are_losses() {
+    let python = "carbon.relays.r.destinations.127_0_0_1:2004:None.fullQueueDrops";
+    let c = "carbon.relays.r.metricsDropped";
+    let ng = "service_is_carbon-relay-ng.instance_is_r.mtype_is_counter.dest_is_d.unit_is_Metric.action_is_drop.reason_is_slow_conn";
+
+    for (target, values, is_loss) in [
+        (python, [MISSING, 7.0, MISSING], true),
+        (c, [7.0, 7.0, 7.0], false),
+        (c, [7.0, MISSING, 9.0], true),
+        (c, [7.0, 0.0, 0.0], false),
+        (c, [7.0, 3.0, 0.0], true),
+        (ng, [0.0, 0.0, 1.0], true),
+        (ng, [1.0, 1.0, 1.0], false),
+    ] {
+        let mut relay = RenderApiSeries { target: target.to_owned(), ..series("", "", &values) };
+        assert_eq!(relay.instance_name("carbon"), "r");
+        if target != python {
+            convert_total_to_counts(&mut relay);
+        }
+        assert_eq!(
+            loss_causes(&[relay], &[Some(60)]) == [ContactBreakCause::RelayDrops],
+            is_loss,
+            "{target} {values:?}"
+        );
+    }
+}
+
+/// An idle cache, and a relay with these drops per minute.
+fn behind_relay(drops: &[f64]) -> Vec<RenderApiSeries> {
+    let mut response = go_carbon("a", &vec![0.0; drops.len()]);
+    response.push(RenderApiSeries {
+        target: "carbon.relays.r.metricsDropped".to_owned(),
+        ..series("", "", drops)
+    });
+    response
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_replay_waits_for_a_report_of_the_relay_without_drops_and_is_slower_than_what_caused_them() {
+    let mut writer = Writer::new(1);
+    writer.step([0, 0], &behind_relay(&[0.0])).await;
+    writer.step([0, 2000], &behind_relay(&[0.0, 0.0])).await;
+
+    writer.step([0, 2000], &behind_relay(&[0.0, 0.0, 9.0])).await;
+    writer.step([0, 0], &behind_relay(&[0.0, 0.0, 9.0, MISSING])).await;
+    assert_eq!(writer.ongoing_loss(), Some(ContactBreakCause::RelayDrops));
+
+    let pace = writer
+        .step([0, 0], &behind_relay(&[0.0, 0.0, 9.0, MISSING, 0.0]))
+        .await;
+    assert_eq!((writer.ongoing_loss(), pace), (None, Some((1000.0, false))));
+}
+
+#[tokio::test]
+async fn a_cache_whose_reports_have_left_the_queried_range_is_still_down() {
+    let response = caches("....... xxxxxxx");
+    let evidence = LossEvidence {
+        response: &response,
+        web: &Writer::new(1).follower.web,
+        caches: &reports::parse(&response, "carbon"),
+        contact_times: Vec::new(),
+        now: Clock::system().now(),
+    };
+    assert!(evidence.has_silent_cache("0") && !evidence.has_silent_cache("1"));
 }

@@ -2,6 +2,7 @@
 
 mod holders;
 mod renamed_links;
+mod reported_losses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 
 use super::contact::WatchedServer;
 use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
-use super::overflow::CacheOverflow;
 use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
 use super::state::{
     AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
@@ -40,6 +40,8 @@ pub(super) struct ReplayCoordinator {
     pub(super) needs_saving: bool,
     /// By agent name.
     clocks: BTreeMap<String, AgentClockSample>,
+    /// When the unbroken contact with each server began.
+    contact_since: BTreeMap<String, WallTime>,
     /// The links whose remote write database stores samples before it confirms them.
     durable_links: BTreeSet<String>,
 }
@@ -119,10 +121,14 @@ impl ReplayCoordinator {
         if is_first_delivery {
             self.needs_saving = true;
         }
+        if !self.contact_since.contains_key(server) {
+            self.contact_since.insert(server.to_owned(), now);
+        }
     }
 
     /// Forgets the deliveries to `server`, and returns the time of the last one.
     pub(super) fn take_last_delivery(&mut self, link: &str, server: &str) -> Option<WallTime> {
+        self.contact_since.remove(server);
         let delivered_at = self.state.delivered_ms.get_mut(link)?.remove(server)?;
         self.needs_saving = true;
         Some(delivered_at)
@@ -185,24 +191,6 @@ impl ReplayCoordinator {
         }
     }
 
-    /// Requests a replay of the deliveries that carbon has dropped.
-    pub(super) fn record_overflow(&mut self, link: &str, overflow: &CacheOverflow, now: WallTime) {
-        if self.plan.watch_settings(link).is_none() {
-            return;
-        }
-
-        self.state
-            .last_overflow_reports
-            .insert(link.to_owned(), overflow.last_report);
-        self.needs_saving = true;
-
-        let range = TimeRange {
-            first: overflow.range.first,
-            last: overflow.range.last.min(now),
-        };
-        self.record_loss(link, &overflow.instance, ContactBreakCause::CacheOverflow, range, now);
-    }
-
     /// Requests a replay of the deliveries to `server` in `range`.
     fn record_loss(
         &mut self,
@@ -212,28 +200,21 @@ impl ReplayCoordinator {
         range: TimeRange,
         now: WallTime,
     ) {
-        let TimeRange { first: first_ms, last: last_ms } = range;
+        let first_ms = range.first;
         let mut restart = GraphiteRestartRecord {
-            link: link.to_owned(),
-            server: server.to_owned(),
-            cause,
-            evidence: cause.to_evidence(),
-            detected_ms: now,
-            first_ms,
-            last_ms,
-            state: RestartRecoveryState::Waiting,
+            is_ongoing: cause.is_reported(),
             expects_replay: self.plan.automatic_sources(link).is_ok(),
-            replay: None,
-            ended_ms: None,
-            reason: None,
+            ..GraphiteRestartRecord::new(link, server, cause, range, now)
         };
 
-        // The new break may also have undone an unfinished replay, so one request replaces both.
+        // The new break may also have undone an unfinished replay, so one request replaces both. The replay after a
+        // long outage of carbon is too valuable to be replaced.
         let is_unfinished = |earlier: &GraphiteRestartRecord| {
             earlier.link == link
                 && earlier.server == server
                 && earlier.state.is_pending()
-                && (earlier.last_ms >= first_ms || cause == ContactBreakCause::CacheOverflow)
+                && earlier.cause != ContactBreakCause::ReportsStopped
+                && (earlier.last_ms >= first_ms || cause.is_reported())
         };
         if let Some(index) = self.state.restarts.iter().position(is_unfinished) {
             let max_length = self.window_of(link).unwrap_or(UNVERIFIED_WINDOW) * MAX_WINDOWS_PER_REPLAY;
@@ -272,6 +253,7 @@ impl ReplayCoordinator {
     /// Call this about once per second.
     pub(super) fn tick(&mut self, now: WallTime) {
         self.follow_renamed_links(now);
+        self.follow_ongoing_losses(now);
 
         for index in 0..self.state.restarts.len() {
             let previous_state = self.state.restarts[index].state;
@@ -293,6 +275,10 @@ impl ReplayCoordinator {
 
     fn request_replay(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
+        if restart.is_ongoing {
+            return;
+        }
+
         let sources = match self.plan.automatic_sources(&restart.link) {
             Ok(sources) => sources,
             Err(obstacle) => return restart.mark_unverified(obstacle.to_owned(), now),
@@ -329,21 +315,27 @@ impl ReplayCoordinator {
         replay.awaits_evidence = !has_evidence && replay.has_source(&self.plan.node);
     }
 
-    /// This node's backlogs whose replays have not finished, or may be requested once VictoriaMetrics is back.
+    /// This node's backlogs whose replays have not finished, or may be requested once the database is back.
     pub(super) fn own_links_awaiting_replay(&self, now: WallTime) -> Vec<String> {
         let sources = self.state.replays.iter().flat_map(|replay| &replay.sources);
         let own_sources =
             sources.filter(|source| source.agent == self.plan.node && source.state.is_pending());
         let mut backlogs: Vec<_> = own_sources.map(|source| source.backlog.clone()).collect();
 
-        for (link, servers) in &self.state.delivered_ms {
-            if self.is_remote_write_link(link)
-                && servers
-                    .values()
-                    .any(|&time| now.since(time) >= UNCHECKED_DELIVERY_AGE)
-            {
-                let sources = self.plan.database_links[link].sources.iter();
-                let own_sources = sources.filter(|source| source.agent == self.plan.node);
+        for (link, settings) in &self.plan.database_links {
+            let mut delivery_times = self
+                .state
+                .delivered_ms
+                .get(link)
+                .into_iter()
+                .flat_map(BTreeMap::values);
+            let is_unchecked = settings.is_remote_write()
+                && delivery_times.any(|&time| now.since(time) >= UNCHECKED_DELIVERY_AGE);
+            if is_unchecked || self.find_ongoing_loss(link).is_some() {
+                let own_sources = settings
+                    .sources
+                    .iter()
+                    .filter(|source| source.agent == self.plan.node);
                 backlogs.extend(own_sources.map(|source| source.backlog.clone()));
             }
         }
@@ -352,13 +344,36 @@ impl ReplayCoordinator {
 
     /// A source holds back its own watermark too, but only once the request has reached it.
     pub(super) fn cap_watermarks(&self, link: &str, watermarks: &mut BTreeMap<String, WallTime>) {
+        // A consumer has only one link.
+        let is_affected = |name: &str| name == link || self.plan.tracks_holders;
+
+        for loss in self
+            .state
+            .restarts
+            .iter()
+            .filter(|restart| restart.is_ongoing && is_affected(&restart.link))
+        {
+            for watermark in watermarks.values_mut() {
+                *watermark = loss.first_ms.min(*watermark);
+            }
+        }
+
         for replay in self
             .state
             .replays
             .iter()
-            // A consumer has only one link.
-            .filter(|replay| replay.link.as_deref().is_some_and(|name| name == link || self.plan.tracks_holders))
+            .filter(|replay| replay.link.as_deref().is_some_and(is_affected))
         {
+            // The deliveries went on during a reported loss, so its end is far beyond the watermarks.
+            let is_reported = |restart: &GraphiteRestartRecord| {
+                restart.replay == Some(replay.id) && restart.cause.is_reported()
+            };
+            let limit = if self.state.restarts.iter().any(is_reported) {
+                replay.first_ms
+            } else {
+                replay.last_ms
+            };
+
             for source in replay.sources.iter().filter(|source| source.state.is_pending()) {
                 let Some(UpstreamBacklogRef { origins, .. }) =
                     self.plan.find_source(&source.agent, &source.backlog)
@@ -368,7 +383,7 @@ impl ReplayCoordinator {
 
                 for (origin, watermark) in watermarks.iter_mut() {
                     if origins.is_empty() || origins.contains(origin) {
-                        *watermark = replay.last_ms.min(*watermark);
+                        *watermark = limit.min(*watermark);
                     }
                 }
             }
@@ -414,6 +429,10 @@ impl ReplayCoordinator {
 
     fn verify_if_replayed_manually(&mut self, index: usize, now: WallTime) {
         let restart = &self.state.restarts[index];
+        if restart.cause == ContactBreakCause::LatePointsDiscarded {
+            return;
+        }
+
         let range = TimeRange { first: restart.first_ms, last: restart.last_ms };
         let Some(replay) = self.find_complete_manual_replay(range) else {
             return;
@@ -629,6 +648,24 @@ impl ReplayRequestProgress {
 }
 
 impl GraphiteRestartRecord {
+    fn new(link: &str, server: &str, cause: ContactBreakCause, range: TimeRange, now: WallTime) -> Self {
+        Self {
+            link: link.to_owned(),
+            server: server.to_owned(),
+            cause,
+            evidence: cause.to_evidence(),
+            detected_ms: now,
+            first_ms: range.first,
+            last_ms: range.last,
+            state: RestartRecoveryState::Waiting,
+            is_ongoing: false,
+            expects_replay: false,
+            replay: None,
+            ended_ms: None,
+            reason: None,
+        }
+    }
+
     fn mark_unverified(&mut self, reason: String, now: WallTime) {
         tracing::info!(
             link = self.link,

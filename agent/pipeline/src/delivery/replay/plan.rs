@@ -34,6 +34,7 @@ pub(super) struct LinkReplaySettings {
     /// `None` for remote write.
     pub(super) confirm: Option<GraphiteConfirmMode>,
     pub(super) servers: Vec<Endpoint>,
+    pub(super) has_graphite_web: bool,
     pub(super) sources: Vec<UpstreamBacklogRef>,
 }
 
@@ -55,12 +56,14 @@ impl LinkReplaySettings {
                 window: graphite.replay_window,
                 confirm: Some(graphite.confirm),
                 servers: graphite.endpoints.clone(),
+                has_graphite_web: graphite.web.is_some(),
                 sources,
             },
             DatabaseUpstream::Prometheus(upstream) => Self {
                 window: Some(VICTORIA_METRICS_REPLAY_WINDOW),
                 confirm: None,
                 servers: vec![upstream.url.endpoint.clone()],
+                has_graphite_web: false,
                 sources,
             },
         }

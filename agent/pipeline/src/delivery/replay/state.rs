@@ -32,9 +32,9 @@ pub struct DatabaseRecoveryHistory {
     pub(super) held_by_ms: BTreeMap<String, WallTime>,
     /// By agent name.
     pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
-    /// By link, the timestamp of carbon's latest report of an overflow that has a replay. This is on carbon's clock.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) last_overflow_reports: BTreeMap<String, i64>,
+    /// By link, the timestamp of the latest report of a loss that has a replay. This is on carbon's clock.
+    #[serde(rename = "last_overflow_reports", skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) last_replayed_reports: BTreeMap<String, i64>,
     /// Newest first.
     pub restarts: Vec<GraphiteRestartRecord>,
     /// Newest first.
@@ -72,6 +72,9 @@ pub struct GraphiteRestartRecord {
     pub last_ms: WallTime,
     /// How far the recovery has come.
     pub state: RestartRecoveryState,
+    /// Whether the loss may still be going on, so that a replay would be lost too.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub is_ongoing: bool,
     /// Whether the topology provides for an automatic replay. If not, the restart is only listed.
     pub expects_replay: bool,
     /// The ID of its replay.
@@ -105,6 +108,16 @@ pub enum ContactBreakCause {
     LinkReplaced,
     /// carbon has reported that its cache overflowed, which is repaired like a break.
     CacheOverflow,
+    /// A carbon behind a relay has stopped reporting.
+    ReportsStopped,
+    /// A carbon behind a relay has skipped a report, as after a restart.
+    ReportMissing,
+    /// A relay has counted drops.
+    RelayDrops,
+    /// carbon has counted drops, and would drop a replay too until its settings or its disk are fixed.
+    CarbonDrops,
+    /// go-carbon has discarded points that are too old for a compressed file. No replay can repair that.
+    LatePointsDiscarded,
     /// VictoriaMetrics has started since the last delivery.
     Restarted,
     /// The record is from another release.
@@ -122,6 +135,10 @@ impl ContactBreakCause {
             Self::WriterCrashed => "this node crashed and could not watch it",
             Self::LinkReplaced => "the link that watched it was replaced",
             Self::CacheOverflow => "its cache was full",
+            Self::ReportsStopped => "its own reports stopped, while a relay kept accepting metrics",
+            Self::ReportMissing => "its own reports have a gap",
+            Self::RelayDrops => "the relay could not forward them",
+            Self::CarbonDrops | Self::LatePointsDiscarded => "it has counted drops",
             Self::Restarted => "it has restarted",
             Self::Unknown => "contact was lost",
         }
@@ -130,7 +147,10 @@ impl ContactBreakCause {
     /// The effect on the metrics, as a phrase that follows the name of the server.
     pub fn describe_effect(self) -> &'static str {
         match self {
-            Self::CacheOverflow => "dropped metrics",
+            Self::CacheOverflow | Self::RelayDrops | Self::CarbonDrops | Self::LatePointsDiscarded => {
+                "dropped metrics"
+            }
+            Self::ReportsStopped | Self::ReportMissing => "may have lost metrics",
             _ => "may have lost its cache",
         }
     }
@@ -143,18 +163,25 @@ impl ContactBreakCause {
         }
     }
 
+    /// Whether the reports of carbon or a relay show the loss, rather than a connection.
+    pub(super) fn is_reported(self) -> bool {
+        matches!(self, Self::CacheOverflow | Self::RelayDrops) || self.is_gap_in_reports()
+    }
+
+    pub(super) fn is_gap_in_reports(self) -> bool {
+        matches!(self, Self::ReportsStopped | Self::ReportMissing)
+    }
+
     /// Whether the database itself has shown that it lost metrics.
     pub(super) fn proves_loss(self) -> bool {
-        matches!(self, Self::CacheOverflow | Self::Restarted)
+        self.is_reported() || self == Self::Restarted
     }
 
     pub(super) fn to_evidence(self) -> DatabaseRestartEvidence {
         match self {
-            Self::ConnectionLost | Self::CacheOverflow | Self::Restarted | Self::Unknown => {
-                DatabaseRestartEvidence::Refused
-            }
             Self::WriterStopped | Self::LinkReplaced => DatabaseRestartEvidence::WriterRebooted,
             Self::WriterCrashed => DatabaseRestartEvidence::WriterCrashed,
+            _ => DatabaseRestartEvidence::Refused,
         }
     }
 }
@@ -287,23 +314,60 @@ impl DatabaseRecoveryHistory {
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
-    /// Whether the replays after overflows cover both ends of `range`, and all in between have succeeded.
-    pub fn was_overflow_replayed(&self, range: TimeRange) -> bool {
+    /// Whether the reported losses that cover both ends of `range`, and all in between, need no further attention. That
+    /// is the case once they are replayed, and from the start for a gap in carbon's reports, which is their cause.
+    pub fn accounts_for_drops(&self, range: TimeRange) -> bool {
         let mut covers_start = false;
         let mut covers_end = false;
         for restart in &self.restarts {
-            if restart.cause != ContactBreakCause::CacheOverflow
-                || restart.last_ms < range.first.min(range.last)
-            {
+            if !restart.cause.is_reported() || restart.last_ms < range.first.min(range.last) {
                 continue;
             }
-            if restart.state != RestartRecoveryState::Replayed {
+
+            let is_being_repaired = restart.cause.is_gap_in_reports() && restart.state.is_pending();
+            if !is_being_repaired && !self.is_replayed_since(restart, range.first) {
                 return false;
             }
             covers_start |= restart.first_ms <= range.first;
             covers_end |= restart.last_ms >= range.last;
         }
         covers_start && covers_end
+    }
+
+    /// Whether the deliveries of `restart` were replayed, at least those since `time`. A replay also reaches back for what
+    /// was in carbon's cache, and the sites may not have held that much.
+    fn is_replayed_since(&self, restart: &GraphiteRestartRecord, time: WallTime) -> bool {
+        if restart.state == RestartRecoveryState::Replayed {
+            return true;
+        }
+        let Some(replay) = self.replays.iter().find(|replay| Some(replay.id) == restart.replay) else {
+            return false;
+        };
+
+        let lacks_only_earlier = |source: &ReplaySourceProgress| {
+            source.state == ReplaySourceState::Partial
+                && source.rejected == 0
+                && source.covered_since_ms.is_some_and(|since| since <= time)
+        };
+        let mut incomplete_sources = replay
+            .sources
+            .iter()
+            .filter(|source| source.state != ReplaySourceState::Done)
+            .peekable();
+        incomplete_sources.peek().is_some() && incomplete_sources.all(lacks_only_earlier)
+    }
+
+    /// The metrics of the replays that may have been sending during `range`.
+    pub fn metrics_replayed_during(&self, range: TimeRange) -> u64 {
+        let replays = self.replays.iter().filter(|replay| {
+            let progress_times = replay.sources.iter().filter_map(|source| source.progressed_ms);
+            let last_active_at = progress_times.max().unwrap_or(replay.started_ms);
+            replay.started_ms <= range.last && (replay.is_pending() || last_active_at >= range.first)
+        });
+        replays
+            .flat_map(|replay| &replay.sources)
+            .map(|source| source.metrics)
+            .sum()
     }
 
     async fn save(&self, dir: &Path) -> io::Result<()> {

@@ -176,6 +176,11 @@ impl FeedUnverifiedRanges {
         self.add_spool(spool_created_at.unwrap_or(WallTime::EPOCH), spool);
     }
 
+    /// The end of the latest period with messages of which no consumer has a record.
+    pub(super) fn unrecorded_until(&self) -> Option<WallTime> {
+        self.unrecorded.as_ref().map(|range| range.last_ms)
+    }
+
     /// Records that no consumer has a record of about this many `metrics` that `node` sent during `period`.
     pub(super) fn add_unrecorded_range(
         &mut self,

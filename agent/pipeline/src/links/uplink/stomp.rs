@@ -192,6 +192,7 @@ mod tests {
             node: "us".into(),
             encoding: LinkEncoding::Plain,
             is_agent: false,
+            avoids_empty_messages: false,
             send_headers: Vec::new(),
             window: StompSendWindow::new(forwarder::Lane::Fresh),
             window_bytes: DEFAULT_WINDOW_BYTES,

@@ -55,7 +55,16 @@ impl<R: BufRead, W: Write> InitPrompter<R, W> {
         };
 
         writeln!(self.output)?;
-        Ok(StarterTopologyOptions { mesh, agent, next_hop, login, consumer_database, open })
+        let broker_options = flags.broker_options();
+        Ok(StarterTopologyOptions {
+            mesh,
+            agent,
+            next_hop,
+            login,
+            broker_options,
+            consumer_database,
+            open,
+        })
     }
 
     /// The default is no.

@@ -53,13 +53,7 @@ pub(super) fn find_cause(finding: &Finding, faults: &FaultIndex<'_>) -> Option<u
         ProblemKind::QueueQuiet => cause_of_quiet_queue(observer, faults),
         ProblemKind::DatabaseUnreached => cause_of_unreached_database(component, faults),
         ProblemKind::DatabaseRestarted | ProblemKind::DatabaseCountersMissing => {
-            let edges = faults.graph.opened_by(observer);
-            edges
-                .iter()
-                .filter(|edge| edge.remote == *component)
-                .find_map(|edge| {
-                    faults.on_link(edge, |kind| kind.is_link_outage() || kind == ProblemKind::CopyDown)
-                })
+            cause_of_database_symptom(observer, component, faults)
         }
 
         ProblemKind::PeerSilent => cause_of_silence(observer, component, faults),
@@ -202,6 +196,28 @@ fn cause_of_unreached_database(database: &Component, faults: &FaultIndex<'_>) ->
     })
 }
 
+/// The outage or the drops that explain why `database` needs a replay, or why its counters are missing.
+fn cause_of_database_symptom(
+    writer: &Component,
+    database: &Component,
+    faults: &FaultIndex<'_>,
+) -> Option<usize> {
+    let edges = faults.graph.opened_by(writer);
+    edges
+        .iter()
+        .filter(|edge| edge.remote == *database)
+        .find_map(|edge| faults.on_link(edge, |kind| kind.is_link_outage() || kind == ProblemKind::CopyDown))
+        .or_else(|| ongoing_drops_at(database, faults))
+}
+
+fn ongoing_drops_at(database: &Component, faults: &FaultIndex<'_>) -> Option<usize> {
+    faults.findings.iter().position(|Finding { problem, .. }| {
+        problem.kind == ProblemKind::DatabaseDropping
+            && problem.phase == ProblemImpactTiming::Losing
+            && problem.component == *database
+    })
+}
+
 /// Explains why `receiver` hears nothing from `peer`.
 fn cause_of_silence(receiver: &Component, peer: &Component, faults: &FaultIndex<'_>) -> Option<usize> {
     if let Some(fault) = faults.at(peer, &[ProblemKind::NodeDown, ProblemKind::CertificateExpired]) {
@@ -266,6 +282,8 @@ fn cause_of_late_site(finding: &Finding, site: &WatermarkView, faults: &FaultInd
 
     if site.delayed_by == Some(WriterDelay::WriterOutage)
         && let Some(fault) = cause_of_writer_outage(writer, faults)
+            .or_else(|| ongoing_drops_at(&database, faults))
+            .or_else(|| faults.at(&database, &[ProblemKind::DatabaseRestarted]))
     {
         return Some(fault);
     }

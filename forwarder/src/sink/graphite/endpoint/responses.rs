@@ -11,6 +11,7 @@ use super::{
     SLOWNESS_MEMORY_DURATION,
 };
 use crate::connect::TcpState;
+use crate::connect::is_send_queue_hidden;
 use crate::duration::RoundedDuration;
 use crate::endpoints::{ENDPOINT_RETRY_DELAY, TrafficKind};
 use crate::sink::graphite::connection::{
@@ -59,6 +60,11 @@ impl GraphiteEndpointState {
         };
 
         match event {
+            GraphiteSocketEvent::Opened(_)
+                if self.settings.confirm == GraphiteConfirmMode::Kernel && is_send_queue_hidden() =>
+            {
+                self.fail_connection(index, GraphiteConnectionFailure::SendQueueHidden, context, now)
+            }
             GraphiteSocketEvent::Opened(address) => self.on_opened(index, address, context, now),
             GraphiteSocketEvent::Written => self.session.connections[index].is_writing = false,
             GraphiteSocketEvent::TcpState(tcp_state) => self.on_tcp_state(index, tcp_state, context, now),

@@ -25,6 +25,7 @@ impl CoordinatorFixture {
             database_links: [(
                 "c1".to_owned(),
                 LinkReplaySettings {
+                    has_graphite_web: true,
                     window,
                     confirm: Some(GraphiteConfirmMode::HalfClose),
                     servers: vec![Endpoint { host: "a".to_owned(), port: 2003 }],
@@ -97,6 +98,42 @@ fn every_restart_of_the_writer_is_a_break_that_holds_back_the_watermark() {
         coordinator.cap_watermarks("c1", &mut watermarks);
         assert_eq!((coordinator.state.restarts[0].cause, watermarks["us"]), (cause, last_ms));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_carbon_holds_the_watermark_and_its_replay_accounts_for_the_drops_that_it_covers() {
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
+    let range = TimeRange::from_instant(START);
+    let loss = crate::delivery::replay::ReportedLoss {
+        cause: ContactBreakCause::ReportsStopped,
+        instance: "a".to_owned(),
+        last_report: 1,
+        range,
+    };
+    writer.coordinator.record_reported_loss("c1", &loss, START);
+    writer.advance_seconds(600).await;
+
+    let mut watermarks = [("us".to_owned(), writer.now)].into();
+    writer.coordinator.cap_watermarks("c1", &mut watermarks);
+    assert!(watermarks["us"] <= START);
+    assert_eq!(writer.coordinator.state.replays, [], "the relay would drop the replay too");
+
+    // The site holds only the second half of the window before the outage.
+    writer.coordinator.end_reported_loss("c1", 1, writer.now);
+    let id = writer.coordinator.state.replays[0].id;
+    let progress = ReportedReplayProgress {
+        id,
+        is_done: true,
+        uncovered_ms: Some(300_000),
+        ..Default::default()
+    };
+    writer.receive_report(writer.now, Some(vec![progress]));
+    writer.advance_seconds(1).await;
+
+    let history = &writer.coordinator.state;
+    assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
+    assert!(history.accounts_for_drops(TimeRange { first: START, last: START + WINDOW }));
+    assert!(!history.accounts_for_drops(TimeRange { first: START - WINDOW, last: START + WINDOW }));
 }
 
 fn watermark_from_us(replays: Option<Vec<ReportedReplayProgress>>) -> WatermarkMessage {

@@ -25,6 +25,7 @@
 //! If only 7, 9 and 11 were unaccounted, an unknown reader might have received them, and they would be unverified.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
 use spool::SeqRangeSet;
@@ -40,6 +41,8 @@ pub(crate) const OVERDUE_TIMEOUT_WATERMARKS: u64 = 6;
 /// A broker loses consecutive messages. Scattered gaps suggest a reader that is not in the topology, because the broker
 /// hands messages to its readers in turn.
 const MIN_LOST_RANGE_LENGTH: u64 = 4;
+/// An unknown reader is presumed to be there for this long after the last sign of it.
+const UNKNOWN_READER_MEMORY: Duration = Duration::from_secs(3600);
 /// Maximum number of send sequence ranges per run that are remembered of an ongoing incident.
 const MAX_INCIDENT_RANGES: usize = 16;
 
@@ -195,7 +198,9 @@ impl FeedLossDetector {
             return None;
         }
 
-        let has_all_records = readers.are_all_reachable && has_complete_records(checkpoint);
+        let has_all_records = readers.are_all_reachable
+            && has_complete_records(checkpoint)
+            && !may_have_unknown_reader(checkpoint);
         let outcome =
             if has_all_records && !feed.may_resend && self.has_long_missing_ranges(&unaccounted_seqs) {
                 OverdueLossVerdict::Lost
@@ -326,6 +331,15 @@ fn has_complete_records(checkpoint: &FeedWatermarkCheckpoint) -> bool {
         (_, None) => true,
         (None, Some(_)) => false,
         (Some(sent_at), Some(unrecorded_until)) => sent_at >= unrecorded_until,
+    }
+}
+
+/// Whether messages went unrecorded shortly before the effective watermark. An unknown reader usually gets scattered
+/// messages, but it gets all of them while the known readers are slow or stopped.
+fn may_have_unknown_reader(checkpoint: &FeedWatermarkCheckpoint) -> bool {
+    match (checkpoint.unverified.unrecorded_until(), checkpoint.effective_sent_at) {
+        (Some(unrecorded_until), Some(sent_at)) => sent_at.since(unrecorded_until) < UNKNOWN_READER_MEMORY,
+        _ => false,
     }
 }
 

@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,7 +41,7 @@ const MAX_REQUEST_BYTES: u64 = 64 * 1024;
 const MAX_CLIENTS: usize = MAX_TAPS + 4;
 /// The timeout for reading a request, and again for writing the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the agent checks whether the socket has been deleted.
+/// How often the agent checks whether the socket has been deleted or replaced.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry interval for opening the socket.
 const SOCKET_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -105,8 +106,16 @@ pub(super) fn serve_control_socket(dir: PathBuf, context: ControlSocketContext) 
 async fn serve_until_socket_deleted(listener: UnixListener, dir: &Path, context: &ControlSocketContext) {
     let mut clients = FuturesUnordered::new();
 
+    // A disk that is mounted late may have the socket of an earlier process.
+    let socket_file = || {
+        fs::metadata(dir.join(CONTROL_SOCKET))
+            .ok()
+            .map(|file| (file.dev(), file.ino()))
+    };
+    let own_file = socket_file();
+
     // If the whole directory was deleted, wait for the spool to recreate it.
-    while dir.join(CONTROL_SOCKET).exists() || !dir.exists() {
+    while (own_file.is_some() && socket_file() == own_file) || !dir.exists() {
         tokio::select! {
             Some(result) = clients.next() => {
                 if let Err(error) = result {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tests::manual::ManualPage;
 use tests::programs::previous_release;
-use tests::wait::{ok_if, poll_until};
+use tests::wait::ok_if;
 
 use deployment::MaintenanceHosts;
 use host::{EmulatedHost, is_consumer};
@@ -85,13 +85,18 @@ fn simulate_broker_loss(deployment: &mut MaintenanceHosts, sites: &[&str]) {
     }
     deployment.brokers["mq"].proxy.go_offline();
 
-    // A watermark that the broker is still reading from a closed connection would survive the purge.
-    let broker = &mut deployment.brokers.get_mut("mq").unwrap().server;
-    poll_until(WAIT_TIMEOUT, "the end of all sessions", || {
-        let sessions = broker.rabbitmqctl(&["list_connections", "--silent", "name"]);
-        ok_if(sessions.trim().is_empty(), sessions)
-    });
-    broker.purge_queue("/queue/graphite");
+    // Purge the queue by consuming it up to a sentinel message.
+    let mut purge = deployment.brokers["mq"].server.connect();
+    purge.send("/queue/graphite", b"last").unwrap();
+    purge
+        .write_frame(
+            "SUBSCRIBE",
+            &[("id", "purge"), ("destination", "/queue/graphite"), ("ack", "auto")],
+            b"",
+        )
+        .unwrap();
+    while purge.read_message().unwrap().body != b"last" {}
+    purge.disconnect().unwrap();
 
     deployment.run_on_hosts(&CONSUMERS, "systemctl start $unit");
 }

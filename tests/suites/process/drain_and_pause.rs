@@ -345,3 +345,17 @@ fn a_drain_fails_if_a_producer_without_a_receipt_loses_metrics() {
         assert!(output.contains("metrics were lost: 2 (sent without a receipt during a drain)"), "{output}");
     }
 }
+
+#[test]
+fn commands_reach_an_agent_whose_control_socket_was_replaced_by_a_stale_one() {
+    let deployment = Deployment::new("stale-socket", &["edge"]);
+    let _agent = deployment.start_sole_agent("edge", &[]);
+    drop(std::os::unix::net::UnixListener::bind(deployment.path("stale.sock")).unwrap());
+    std::fs::rename(deployment.path("stale.sock"), deployment.path("edge/control.sock")).unwrap();
+
+    let dir = deployment.path("edge").display().to_string();
+    poll_until(TEST_TIMEOUT, "the new socket", || {
+        let drain = run_packetboat(&["drain", "--dir", &dir]);
+        ok_if(drain.status.success(), format!("{drain:?}"))
+    });
+}

@@ -194,6 +194,9 @@ fn all_nodes_roll_back_with_the_link_down() {
         host.package_binary = previous_release();
     }
     simulate_broker_loss(&mut deployment, &AGENTS);
+
+    // A consumer that is still running would tell its competitor about the old spools, which both then report as replaced.
+    deployment.run_on_hosts(&CONSUMERS, "systemctl stop $unit");
     deployment.run_on_hosts(&NODES, &roll_back);
 
     let export = export.replace("mq.example.net:61614", &deployment.broker_addresses["mq"]);

@@ -129,7 +129,9 @@ impl EmulatedHost {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["systemctl", "start" | "enable", .., "$unit"] => self.start_node(),
             ["systemctl", "stop" | "disable", .., "$unit"] => {
-                assert!(self.node.take().unwrap().terminate(WAIT_TIMEOUT).success());
+                if let Some(mut node) = self.node.take() {
+                    assert!(node.terminate(WAIT_TIMEOUT).success());
+                }
             }
             ["packetboat", "bundle", "install", "$node.tar"] => self.install_bundle(),
             ["apt", "install", ..] => self.binary.clone_from(&self.package_binary),

@@ -41,7 +41,7 @@ jobs:
     timeout-minutes: 90
     container:
       # Warnings fail this job, and each Rust release adds some. Keep the version equal to that in release.yaml.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create network namespaces and loop devices. A container's own /dev would not show new devices.
       options: --privileged --init --volume /dev:/dev
     steps:

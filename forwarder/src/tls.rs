@@ -171,6 +171,7 @@ impl TlsClientCredentials {
 }
 
 /// The cryptography provider for all TLS.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but builds quickly for every target")]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

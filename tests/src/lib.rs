@@ -14,11 +14,6 @@
     clippy::disallowed_methods,
     reason = "an instrument waits in real time: it polls, and stamps its points with the real clock"
 )]
-#![expect(
-    clippy::expect_used,
-    clippy::unwrap_used,
-    reason = "an instrument that does not work fails its test, at once and with its reason"
-)]
 
 pub mod certificates;
 pub mod checks;
@@ -46,7 +41,6 @@ pub fn short_or_full<T>(short: T, full: T) -> T {
 }
 
 /// Random numbers from the seed `PACKETBOAT_SEED`, or from a new one. Prints the seed, so that a run can be repeated.
-#[expect(clippy::print_stdout, reason = "the seed of a run that failed is needed to run it again")]
 pub fn seeded_rng() -> fastrand::Rng {
     let configured_seed = std::env::var("PACKETBOAT_SEED")
         .ok()

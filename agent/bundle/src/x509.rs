@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use forwarder::tls::CertificateInfo;
+use forwarder::tls::crypto_provider;
 use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -90,7 +90,7 @@ impl Chain {
     ) -> Result<()> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(authorities.certificates().cloned());
-        let provider = Arc::new(default_provider());
+        let provider = crypto_provider();
         let now = UnixTime::since_unix_epoch(since_epoch(now_seconds));
 
         let is_server = !needs.hosts.is_empty() || !needs.is_client;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::{Add, Index, IndexMut, RangeInclusive, Sub};
 
-use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSql, ToSqlOutput, ValueRef};
+use rusqlite::types::{Assign, FromSql, FromSqlError, FromSqlResult, ToSql, ValueRef};
 use serde::{Deserialize, Serialize};
 
 /// The position of a link in [`SpoolConfig::links`](crate::SpoolConfig::links). A reload may change it.
@@ -139,8 +139,8 @@ impl BatchDeliveryState {
 }
 
 impl ToSql for LinkRowId {
-    fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
-        Ok(self.0.into())
+    fn to_sql(&self, parameter: Assign<'_>) -> Result<(), rusqlite::Error> {
+        self.0.to_sql(parameter)
     }
 }
 
@@ -151,8 +151,8 @@ impl FromSql for LinkRowId {
 }
 
 impl ToSql for BatchRowId {
-    fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
-        Ok(self.0.into())
+    fn to_sql(&self, parameter: Assign<'_>) -> Result<(), rusqlite::Error> {
+        self.0.to_sql(parameter)
     }
 }
 
@@ -163,8 +163,8 @@ impl FromSql for BatchRowId {
 }
 
 impl ToSql for BatchDeliveryState {
-    fn to_sql(&self) -> Result<ToSqlOutput<'_>, rusqlite::Error> {
-        Ok((*self as i64).into())
+    fn to_sql(&self, parameter: Assign<'_>) -> Result<(), rusqlite::Error> {
+        (*self as i64).to_sql(parameter)
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn is_disk_full(error: &rusqlite::Error) -> bool {
     let Some(error) = error.sqlite_error() else {
         return false;
     };
-    error.code == ErrorCode::DiskFull || error.extended_code == ffi::SQLITE_IOERR_SHMSIZE
+    error.code == ErrorCode::DiskFull || error.extended_code.get() == ffi::SQLITE_IOERR_SHMSIZE
 }
 
 /// The error for a full disk that the spool detects before SQLite does.
@@ -206,7 +206,7 @@ pub(crate) fn checkpoint(db: &Connection, mode: &str) -> Result<(), rusqlite::Er
 fn exit_if_fsync_failed(error: &rusqlite::Error) {
     if error
         .sqlite_error()
-        .is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC)
+        .is_some_and(|error| error.extended_code.get() == ffi::SQLITE_IOERR_FSYNC)
     {
         tracing::error!(%error, "the spool failed during a checkpoint: check its disk and the kernel log");
         std::process::exit(1);

@@ -25,9 +25,6 @@
 //! - **lease-fresh**, **encode-plain-fresh**: does the same for a link that keeps up, with batches that are
 //!   still in memory.
 
-#![expect(clippy::print_stdout, reason = "the names are for the command that runs it")]
-#![expect(clippy::expect_used, reason = "an instrument that does not work ends at once and with its reason")]
-
 mod lines;
 mod spool_fixture;
 mod workloads;

@@ -11,7 +11,6 @@
     clippy::disallowed_methods,
     reason = "an instrument measures real time with the real clock, and waits in it"
 )]
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the table and the progress of a command")]
 
 mod agent_under_test;
 mod bare_consumer;

@@ -233,7 +233,6 @@ fn format_row(cells: &[String; 6]) -> String {
 }
 
 fn push_line(text: &mut String, line: &str) {
-    #[expect(clippy::expect_used, reason = "a String takes all")]
     writeln!(text, "{line}").expect("a String takes all");
 }
 

@@ -1,8 +1,6 @@
 //! Stops or kills carbon under load. Every acknowledged line is either in whisper or was lost with the old process,
 //! whose FIN had confirmed that it had read the line (I13).
 
-#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
-
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::ops::Range;

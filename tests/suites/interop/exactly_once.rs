@@ -3,8 +3,6 @@
 //! number and by line. It then restores the upstream, and checks the metrics that arrive through a broker and a
 //! consumer.
 
-#![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
-
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -2,8 +2,6 @@
 //! Meanwhile the test cuts the link in the middle of a frame, and kills the agent and a consumer. Every point arrives.
 //! The ledger in front of carbon identifies each point, and whisper returns each value.
 
-#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
-
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
 //! Graphite clusters. An agent with a ring routes each name to the same shards as the real relays, and a shard receives
 //! all its metrics after an outage.
 
-#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
-
 use std::time::Duration;
 
 use tests::deployment::Deployment;

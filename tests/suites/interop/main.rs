@@ -1,7 +1,5 @@
 //! Tests against real brokers, databases, client libraries and released versions. `tests/run` installs these programs.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 mod benchmarks;
 mod broker_failures;
 mod carbon_restart;

@@ -2,7 +2,6 @@
 //! matching alert must be pending or firing. Run `cargo nextest run --no-capture` to see the status output.
 
 #![expect(clippy::disallowed_methods, reason = "real programs run in real time")]
-#![expect(clippy::print_stdout, reason = "a person reads what the node says")]
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};

@@ -1,7 +1,5 @@
 //! Tests that mount disks, create network namespaces or install the Debian package. `tests/run` runs them as root.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 mod bad_links;
 mod brokerless_deployment;
 mod consumer_disk;

@@ -2,8 +2,6 @@
 //!
 //! The seed reproduces the injected faults, but the scheduler still decides which lines share a commit.
 
-#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
-
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::Write as _;

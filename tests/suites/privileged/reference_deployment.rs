@@ -1,7 +1,6 @@
 //! Checks the status, alerts and notifications of the reference deployment, with and without faults.
 
 #![expect(clippy::disallowed_methods, reason = "the processes run in real time")]
-#![expect(clippy::print_stderr, reason = "the timelines are the result of the rehearsal")]
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,6 @@
 //! `packetboat audit` accounts for every batch of three agents under load, despite crashes and link outages (I28). It
 //! also identifies a batch that was deleted from a spool manually.
 
-#![expect(clippy::print_stdout, reason = "the failures of a run tell where to look")]
-
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -3,8 +3,6 @@
 //! The page cache survives a kill, so this test only verifies the order of steps within the process. The `fsync` test
 //! uses strace to verify that acknowledged lines are on disk, and `power_failure` discards the page cache.
 
-#![expect(clippy::print_stdout, reason = "the numbers of a run are worth reading when it passes, too")]
-
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::ops::Range;

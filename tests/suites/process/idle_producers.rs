@@ -1,8 +1,6 @@
 //! Memory usage with 10,000 idle producers: less than 100 MiB, or less than 500 MiB with TLS. The executable's resident
 //! pages are counted as a fixed amount, because their number varies between runs.
 
-#![expect(clippy::print_stderr, reason = "what was measured is shown beside the result")]
-
 use std::net::SocketAddr;
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! Tests of the `packetboat` binary that need neither root nor third-party programs. `cargo test` runs them.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
 mod agent_to_agent;
 mod aggregation;
 mod audit;

@@ -1,8 +1,6 @@
 //! A hub whose peers restart repeatedly or are restored from a snapshot. One peer is a real agent. The test simulates
 //! the others at the protocol level, where a restart is a new epoch.
 
-#![expect(clippy::print_stdout, reason = "times are printed and never asserted")]
-
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -6,8 +6,6 @@
 //!
 //! Each crate tests its own types. `tests/fixtures/released/names.txt` pins the keys of the remaining output.
 
-#![expect(clippy::unwrap_used, reason = "a snapshot that cannot be read fails its test")]
-
 use std::fs;
 
 use serde::Serialize;

@@ -6,13 +6,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use regex_syntax::hir::{Hir, HirKind, Look};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::name_regex::NameRegex;
 use crate::exporter_label::{NameWithInternalTags, SeriesNameSpelling};
 
 /// The byte ranges captured by a pattern's wildcards or groups.
-pub(super) type CaptureRanges = SmallVec<[Range<usize>; 4]>;
+pub(super) type CaptureRanges = SmallVec<Range<usize>, 4>;
 
 /// A metric name pattern in the style of Graphite. `*` matches within a segment, and `**` also matches dots.
 /// Both may match nothing. A pattern must match the whole name up to its first tag (`;`).
@@ -176,7 +176,7 @@ impl NamePattern {
             .strip_prefix(&text[..first.start])?
             .strip_suffix(&text[last.end..])?;
         let mut captures: CaptureRanges =
-            smallvec![first.start..first.start + middle.len(); self.wildcards.len()];
+            std::iter::repeat_n(first.start..first.start + middle.len(), self.wildcards.len()).collect();
 
         // Working from the last wildcard to the first, place each literal at its rightmost remaining position. If a `*`
         // then spans a dot, end it at the dot and reposition the following literal. Literals only move left, so no

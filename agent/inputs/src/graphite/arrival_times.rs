@@ -35,7 +35,9 @@ struct UnreadChunk {
 impl ArrivalTimes {
     /// Watches the unread data in `socket` grow. Cancel-safe.
     pub(super) async fn watch(&mut self, socket: Option<BorrowedFd<'_>>, clock: &Clock) -> Infallible {
-        let Some(socket) = socket else { return pending().await };
+        let Some(socket) = socket else {
+            pending::<Infallible>().await
+        };
         loop {
             // Boxed to keep idle sessions small.
             Box::pin(sleep(SAMPLE_INTERVAL)).await;

@@ -29,7 +29,7 @@ pub(super) struct TranslatedAttribute {
     pub(super) encoded_label: Vec<u8>,
 }
 
-pub(super) type TranslatedAttributes = SmallVec<[Rc<TranslatedAttribute>; 12]>;
+pub(super) type TranslatedAttributes = SmallVec<Rc<TranslatedAttribute>, 12>;
 
 /// Decodes and translates attributes, with a cache.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use memchr::memchr;
 use parking_lot::Mutex;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use topology::exporter_label::TagEdits;
 pub(crate) use topology::model::{LinkFilter, RoutableLink};
 use topology::model::{MetricLinkRouter, NamePrefixes};
@@ -181,10 +181,10 @@ impl LineRouter {
         queue: usize,
         name: &[u8],
         metrics: u64,
-    ) -> SmallVec<[(usize, Option<Vec<u8>>); 2]> {
+    ) -> SmallVec<(usize, Option<Vec<u8>>), 2> {
         let QueueLinkSets { routes, first_set, .. } = &self.queues[queue];
         if !routes.depends_on_names() {
-            return smallvec![(*first_set, None)];
+            return SmallVec::from([(*first_set, None)]);
         }
 
         let mut cache = self.cache.lock();

@@ -182,7 +182,7 @@ impl BacklogSendTask {
     ) -> Infallible {
         let has_standby_agents = upstream.is_agent && self.link.to.len() > 1;
         if !has_standby_agents {
-            return pending().await;
+            pending::<()>().await;
         }
 
         let send_to_endpoint = async |index| {

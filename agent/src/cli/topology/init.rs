@@ -75,8 +75,7 @@ pub(in crate::cli) struct TopologyInitArguments {
     mesh: Option<String>,
     /// The output file, or `-` for standard output. With --site or --dmz, it defaults to ./topology.yaml
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
-    #[arg(default_value_if("site", ArgPredicate::IsPresent, "topology.yaml"))]
-    #[arg(default_value_if("dmz", ArgPredicate::IsPresent, "topology.yaml"))]
+    #[arg(default_value_ifs(["site", "dmz"].map(|flag| (flag, ArgPredicate::IsPresent, "topology.yaml"))))]
     output: PathBuf,
     /// Overwrite an existing file, keeping a backup. Not needed for the unmodified example from the package
     #[arg(long)]

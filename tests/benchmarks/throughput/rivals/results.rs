@@ -165,7 +165,6 @@ fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
 }
 
 fn push_line(text: &mut String, line: &str) {
-    #[expect(clippy::expect_used, reason = "a String takes all")]
     writeln!(text, "{}", line.trim_end()).expect("a String takes all");
 }
 

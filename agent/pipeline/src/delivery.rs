@@ -49,9 +49,9 @@ pub use self::replay::state::{
 };
 pub use self::replay::{LinkContactObserver, ReplayManager};
 pub use self::watermark::{
-    AgentDowntime, Arrivals, BacklogOutlook, ClockOffsets, CompetitorSnapshot, DatedOutlook,
-    FEED_LAG_THRESHOLD, FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute,
-    OriginArrivals, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict, OverdueMessages,
+    AgentDowntime, Arrivals, BacklogOutlook, ClockOffsets, CompetitorSnapshot, FEED_LAG_THRESHOLD,
+    FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute, OriginArrivals,
+    OriginOutlooks, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict, OverdueMessages,
     ProcessedMessageQuery, SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason, UnverifiedRange,
     WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan, WatermarkSnapshot, WatermarkTracker,
     to_local_time,

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use topology::model::OverflowPolicy;
 
 use crate::file::reserve::disk_free_bytes;
+use crate::ids::BatchDeliveryState::{Queued, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::LinkLeases;
 use crate::replay::queue::ReplayQueue;
@@ -19,12 +20,14 @@ use crate::tables::dead_letters::ForbiddenLines;
 use crate::tables::links::{self, StoredLink};
 use crate::tables::rejections::{self, RejectedSamplesSummary};
 use crate::tables::tally::{LinkTallyTotals, TallyAccount};
-use crate::tables::{batches, dead_letters, deliveries};
+use crate::tables::{batches, dead_letters, deliveries, held};
 use crate::{BatchTotals, DropReason, ResendStats, Spool, SpoolConfig, SpoolError, SpoolLink};
 
 /// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
 /// take a minute to correct the value.
 const MIN_REPORTED_BACKLOG_AGE: Duration = Duration::from_secs(1);
+/// Readers collect their acknowledgements for several seconds before they reply.
+const USUAL_ACK_DELAY: Duration = Duration::from_secs(10);
 /// The most that a stalled next hop adds to the reported age of the fresh lane.
 const MAX_STALL_AGE: Duration = Duration::from_secs(60);
 
@@ -104,7 +107,24 @@ pub struct SpoolLinkReport {
     pub backlog: BatchTotals,
     /// The held lines that a replay has yet to send. `None` if all replays have finished.
     pub replay_lines: Option<u64>,
-    /// When the oldest line of the backlog was accepted.
+    /// The lines in `backlog` that a replay has already copied.
+    pub queued_replay_lines: i64,
+    /// The lines in `unacknowledged` that are copies of a replay.
+    pub unacknowledged_replay_lines: i64,
+    /// The queued lines of each origin.
+    #[serde(skip)]
+    pub queued_lines_by_origin: BTreeMap<String, i64>,
+    /// Whether all unacknowledged lines are so recent that the readers have probably written them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub are_acks_on_time: bool,
+    /// The result of [`Self::waiting_lines`], for the readers of the JSON.
+    pub waiting_metrics: u64,
+    /// When the oldest of those lines was accepted.
+    pub waiting_since_ms: Option<WallTime>,
+    /// When the oldest of the [`Self::queued_new_lines`] was accepted.
+    #[serde(skip)]
+    pub queued_since_ms: Option<WallTime>,
+    /// When the oldest line of the backlog was accepted, or a replay was requested.
     pub oldest_ms: Option<WallTime>,
     /// Like `oldest_ms`, for the fresh lane only; see `leases/freshness.rs`.
     pub fresh_oldest_ms: Option<WallTime>,
@@ -214,6 +234,11 @@ impl SpoolReport {
         self.links.iter().map(|link| link.backlog.lines).sum()
     }
 
+    /// The [waiting lines](SpoolLinkReport::waiting_lines), summed over all links.
+    pub fn waiting_lines(&self) -> u64 {
+        self.links.iter().map(SpoolLinkReport::waiting_lines).sum()
+    }
+
     /// Queued and set-aside lines, summed over all links.
     pub fn unsent_lines(&self) -> i64 {
         self.links
@@ -292,6 +317,39 @@ impl SpoolLinkReport {
             .saturating_sub(self.replay_lines.unwrap_or(0))
     }
 
+    /// The queued lines that are not part of a replay.
+    pub fn queued_new_lines(&self) -> u64 {
+        self.queued_lines().saturating_sub_signed(self.queued_replay_lines)
+    }
+
+    /// The lines that replays have yet to deliver.
+    pub fn undelivered_replay_lines(&self) -> u64 {
+        let copied_lines = self.queued_replay_lines + self.unacknowledged_replay_lines;
+        self.replay_lines.unwrap_or(0).saturating_add_signed(copied_lines)
+    }
+
+    /// Leaves the unacknowledged lines out of the waiting lines, unless their acknowledgements are overdue at `now`.
+    pub fn discount_recent_messages(&mut self, now: WallTime) {
+        self.are_acks_on_time = self
+            .unacknowledged_since_ms
+            .is_some_and(|time| now.since(time) < USUAL_ACK_DELAY);
+        if self.are_acks_on_time {
+            self.waiting_metrics = self.waiting_lines();
+            self.waiting_since_ms = self.queued_since_ms;
+        }
+    }
+
+    /// The backlog as every view shows it: the queued lines and those with an overdue acknowledgement, without replays.
+    pub fn waiting_lines(&self) -> u64 {
+        if self.are_acks_on_time {
+            return self.queued_new_lines();
+        }
+
+        let unacknowledged_lines = self.unacknowledged_lines() - self.unacknowledged_replay_lines;
+        self.queued_new_lines()
+            .saturating_add_signed(unacknowledged_lines.max(0))
+    }
+
     /// Metrics still stored for this link although it is no longer in the topology.
     pub fn orphaned_lines(&self) -> i64 {
         if self.is_configured {
@@ -341,6 +399,7 @@ impl Spool {
                 report.max_backlog_bytes = self.max_link_bytes(index);
                 report.max_age = link_config.max_age;
                 report.backlog.lines += self.unmerged_lines(&report.name);
+                report.waiting_metrics = report.waiting_lines();
                 self.add_runtime_state(report, link)?;
             }
         }
@@ -407,6 +466,11 @@ impl Spool {
         if report.unacknowledged_lines() > 0 {
             report.unacknowledged_since_ms = retention.oldest_confirmation(link.id);
         }
+        // An evicted batch has no row that tells its age.
+        if report.evicted_lines > 0 {
+            report.waiting_since_ms = earliest(report.waiting_since_ms, report.unacknowledged_since_ms);
+        }
+
         let mode = link.leases.unacked_summary.lock().condition.mode;
         report.is_verifying_fallback = mode.has_replies() && self.has_provisional_batches(link.id)?;
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
@@ -476,8 +540,15 @@ pub(super) fn read_link_reports(
             unacknowledged: accounts.get(TallyAccount::Unacknowledged),
             evicted_lines: accounts.get(TallyAccount::Evicted).lines,
             dropped: dropped_by_reason(&accounts, &DropReason::LINK_REASONS),
+            queued_lines_by_origin: accounts.lines_by_origin(TallyAccount::Backlog),
             ..SpoolLinkReport::default()
         };
+
+        if let Some(copies) = replays.copies_in_flight(link) {
+            report.queued_replay_lines = held::count_copied_lines(db, link, Queued, &copies)?;
+            report.unacknowledged_replay_lines = held::count_copied_lines(db, link, Unacknowledged, &copies)?;
+        }
+        add_waiting_metrics(db, link, &mut report)?;
 
         if let Some(replay) = replays.backlog(link) {
             report.replay_lines = Some(replay.lines);
@@ -501,6 +572,31 @@ pub(super) fn read_link_reports(
         links.push(report);
     }
     Ok(links)
+}
+
+/// Sets the number and the age of the lines that `link` has yet to deliver for the first time.
+fn add_waiting_metrics(
+    db: &Connection,
+    link: LinkRowId,
+    report: &mut SpoolLinkReport,
+) -> Result<(), rusqlite::Error> {
+    report.waiting_metrics = report.waiting_lines();
+    if report.queued_new_lines() > 0 {
+        report.queued_since_ms = report.oldest_ms;
+    }
+
+    report.waiting_since_ms = report.queued_since_ms;
+    if report.unacknowledged.lines > report.unacknowledged_replay_lines {
+        let all_batches = BatchRowId::MIN..=BatchRowId::MAX;
+        let first_batch = deliveries::first_batch_in_state(db, link, Unacknowledged, &all_batches)?;
+        report.waiting_since_ms =
+            earliest(report.queued_since_ms, batches::read_first_accept_time(db, first_batch)?);
+    }
+    Ok(())
+}
+
+fn earliest(first: Option<WallTime>, second: Option<WallTime>) -> Option<WallTime> {
+    first.into_iter().chain(second).min()
 }
 
 /// The acceptance time of the oldest line in the fresh lane of `link`.

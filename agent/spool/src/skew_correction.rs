@@ -16,6 +16,8 @@ pub struct SpoolReportSkewCorrector(HashMap<String, LinkReportTimestamps>);
 struct LinkReportTimestamps {
     oldest: Option<SkewCorrectedTimestamp>,
     oldest_fresh: Option<SkewCorrectedTimestamp>,
+    oldest_queued: Option<SkewCorrectedTimestamp>,
+    oldest_waiting: Option<SkewCorrectedTimestamp>,
     last_confirmation: Option<SkewCorrectedTimestamp>,
 }
 
@@ -35,6 +37,8 @@ impl SpoolReportSkewCorrector {
 
             link.oldest_ms = correct_time(link.oldest_ms, &mut timestamps.oldest, now);
             link.fresh_oldest_ms = correct_time(link.fresh_oldest_ms, &mut timestamps.oldest_fresh, now);
+            link.queued_since_ms = correct_time(link.queued_since_ms, &mut timestamps.oldest_queued, now);
+            link.waiting_since_ms = correct_time(link.waiting_since_ms, &mut timestamps.oldest_waiting, now);
             link.confirmed_ms = correct_time(link.confirmed_ms, &mut timestamps.last_confirmation, now);
         }
     }

@@ -101,7 +101,7 @@ fn nagios_check_for_node(source: &NodeStatusSource<'_>, tls: &TlsArguments) -> N
             NagiosResult::from_problems(
                 &target,
                 node.problems.iter().chain(&node.consequences),
-                Some(node.spool.backlog_lines()),
+                Some(node.spool.waiting_lines().cast_signed()),
             )
         }
         Err(error) => {

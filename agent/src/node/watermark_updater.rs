@@ -238,7 +238,7 @@ impl WatermarkUpdater {
             sent_messages,
             is_provisional,
             is_drained: self.is_drained,
-            outlook: self.monitor.outlook(&outlet.name),
+            outlooks: self.monitor.outlooks(outlet),
             replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.name)),
         };
         self.watermark_tracker

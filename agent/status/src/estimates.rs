@@ -1,10 +1,10 @@
-//! Estimates the backlog and the remaining time of an agent that is cut off, from the last outlook that it sent. No I/O.
+//! Decides which silent agents must be buffering, and sums up their outlooks for the countdown of their spools. No I/O.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::WallTime;
-use pipeline::delivery::{BacklogOutlook, DatedOutlook, LATE_THRESHOLD, WatermarkSnapshot};
+use pipeline::delivery::{LATE_THRESHOLD, OriginOutlooks, WatermarkSnapshot};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::PeerView;
@@ -18,8 +18,9 @@ pub(crate) struct SilentFeed {
     origins: Vec<String>,
     /// Whether the sender keeps its metrics until a reader acknowledges them.
     has_end_to_end_acks: bool,
-    outlook: BacklogOutlook,
-    /// The time since the outlook was sent.
+    /// The outlook of each of those sites, extrapolated to the present.
+    outlooks: OriginOutlooks,
+    /// The time since the last outlook was sent.
     silence: Duration,
 }
 
@@ -37,30 +38,20 @@ pub struct SpoolEstimate {
 }
 
 impl SpoolEstimate {
-    /// Extrapolates the outlooks of all silent `feeds` of one agent.
+    /// Adds up the outlooks of all silent `feeds` of one agent.
     fn from_feeds(feeds: &[SilentFeed]) -> Self {
         let mut estimate = Self::default();
-        for SilentFeed { sender, outlook, silence, .. } in feeds {
-            let silent_seconds = silence.as_secs();
+        for SilentFeed { sender, outlooks, silence, .. } in feeds {
             estimate.node.clone_from(sender);
-            estimate.report_age_seconds = estimate.report_age_seconds.max(silent_seconds);
+            estimate.report_age_seconds = estimate.report_age_seconds.max(silence.as_secs());
 
-            // A full backlog stops growing.
-            let growing_seconds = silent_seconds.min(outlook.full_seconds.unwrap_or(u64::MAX));
-            let new_metrics = outlook.metrics_per_minute.saturating_mul(growing_seconds) / 60;
-            estimate.waiting_metrics = estimate
-                .waiting_metrics
-                .saturating_add(outlook.waiting_metrics)
-                .saturating_add(new_metrics);
-
-            if let Some(full_seconds) = outlook.full_seconds {
-                let remaining_seconds = full_seconds.saturating_sub(silent_seconds);
-                let earliest_seconds = estimate.full_seconds.unwrap_or(u64::MAX).min(remaining_seconds);
-                estimate.full_seconds = Some(earliest_seconds);
+            for outlook in outlooks.values() {
+                estimate.waiting_metrics = estimate.waiting_metrics.saturating_add(outlook.waiting_metrics);
             }
-        }
 
-        estimate.waiting_metrics = keep_two_digits(estimate.waiting_metrics);
+            let full_seconds = outlooks.get(sender).and_then(|outlook| outlook.full_seconds);
+            estimate.full_seconds = estimate.full_seconds.into_iter().chain(full_seconds).min();
+        }
         estimate
     }
 
@@ -73,15 +64,15 @@ impl SpoolEstimate {
 pub(crate) fn find_silent_feeds(snapshot: &WatermarkSnapshot, now: WallTime) -> Vec<SilentFeed> {
     let mut silent_feeds = Vec::new();
     for feed in &snapshot.feeds {
-        if let Some(DatedOutlook { reported_ms, outlook }) = feed.outlook
-            && now.since(reported_ms) >= LATE_THRESHOLD
+        if let Some(sent_at) = feed.outlook_sent_at
+            && now.since(sent_at) >= LATE_THRESHOLD
         {
             silent_feeds.push(SilentFeed {
                 sender: feed.config.sender.clone(),
                 origins: feed.config.origins.clone(),
                 has_end_to_end_acks: feed.config.has_end_to_end_acks,
-                outlook,
-                silence: now.since(reported_ms),
+                outlooks: feed.outlooks.clone(),
+                silence: now.since(sent_at),
             });
         }
     }
@@ -113,7 +104,7 @@ pub(crate) fn estimate_spools(
         // With end-to-end acknowledgements, an agent also keeps what waits at the broker for this node.
         let awaits_this_node =
             feed.has_end_to_end_acks && feed.origins.iter().any(|origin| unwritten_sites.contains(origin));
-        let has_metrics = feed.outlook.metrics_per_minute > 0 || feed.outlook.waiting_metrics > 0;
+        let has_metrics = feed.outlooks.values().any(|outlook| outlook.waiting_metrics > 0);
         has_metrics && (stalled_nodes.contains(&feed.sender) || awaits_this_node)
     });
 
@@ -123,27 +114,24 @@ pub(crate) fn estimate_spools(
         .collect()
 }
 
-/// Rounds down to two significant digits, so that an estimate does not look like a count.
-fn keep_two_digits(number: u64) -> u64 {
-    let dropped_digits = number.checked_ilog10().unwrap_or(0).saturating_sub(1);
-    number - number % 10_u64.pow(dropped_digits)
-}
-
 #[cfg(test)]
 mod tests {
+    use pipeline::delivery::BacklogOutlook;
+
     use super::*;
 
-    fn silent_feed(silent_seconds: u64, full_seconds: u64) -> SilentFeed {
+    fn silent_feed(waiting_metrics: u64, full_seconds: u64) -> SilentFeed {
+        let outlook = BacklogOutlook {
+            full_seconds: Some(full_seconds),
+            waiting_metrics,
+            ..BacklogOutlook::default()
+        };
         SilentFeed {
             sender: "sa".to_owned(),
             origins: vec!["sa".to_owned()],
             has_end_to_end_acks: true,
-            outlook: BacklogOutlook {
-                full_seconds: Some(full_seconds),
-                waiting_metrics: 7,
-                metrics_per_minute: 6000,
-            },
-            silence: Duration::from_secs(silent_seconds),
+            outlooks: [("sa".to_owned(), outlook)].into(),
+            silence: LATE_THRESHOLD,
         }
     }
 
@@ -165,9 +153,8 @@ mod tests {
             (estimates[0].waiting_metrics, estimates[0].full_seconds)
         };
 
-        assert_eq!(estimate(vec![silent_feed(300, 3900)]), (30_000, Some(3600)));
-        assert_eq!(estimate(vec![silent_feed(300, 3900), silent_feed(300, 600)]), (60_000, Some(300)));
-        assert_eq!(estimate(vec![silent_feed(9000, 600)]), (60_000, Some(0)));
+        assert_eq!(estimate(vec![silent_feed(300, 3900)]), (300, Some(3900)));
+        assert_eq!(estimate(vec![silent_feed(300, 3900), silent_feed(20, 600)]), (320, Some(600)));
     }
 
     #[test]

@@ -3,28 +3,24 @@
 
 mod capacity;
 mod ingest_rate;
-mod trend;
+mod link;
+mod recent_values;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forwarder::{ClockReading, LATE_AGE, SteadyTime, WallTime};
+use forwarder::{ClockReading, SteadyTime, WallTime};
+use pipeline::delivery::BacklogOutlook;
 use spool::{DropReason, SpoolLinkReport, SpoolReport};
 
 pub(crate) use capacity::{ORDINARY_OUTAGE, SpoolCapacity};
-use trend::BacklogTrend;
-
-use crate::MAX_IN_FLIGHT_AGE;
-
-/// Decay per minute of the exponential moving average of link rates. They follow a change within about a minute.
-const DECAY_PER_MINUTE: f64 = 0.37;
-
-const SECONDS_PER_MINUTE: f64 = 60.0;
+pub(crate) use link::LinkProgress;
+use link::LinkRates;
 
 /// How long a spool counts as full after its limit has dropped metrics.
 const RECENT_DROP_WINDOW: Duration = Duration::from_secs(60);
 
-/// Smoothed rates of one spool.
+/// The rates of one spool.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SpoolForecast {
     updated_at: Option<SteadyTime>,
@@ -38,34 +34,15 @@ pub(crate) struct SpoolForecast {
     /// When `dropped_lines` last grew.
     dropped_at: Option<SteadyTime>,
     pub(crate) capacity: SpoolCapacity,
-    /// The backlogs in lines, by link.
-    backlogs: HashMap<String, SmoothedRate>,
-    /// The trends of the links that are delivering.
-    trends: HashMap<String, BacklogTrend>,
-    /// The lines that next hops have confirmed, by link.
-    confirmed_lines: HashMap<String, SmoothedRate>,
-    /// The lines per second at which a backlog is being sent, for the links whose pace is holding it back.
-    pub(crate) paced_rates: HashMap<String, u64>,
+    /// By link name.
+    links: HashMap<String, LinkRates>,
     /// Whether the agent has stopped accepting metrics.
     pub(crate) is_draining: bool,
 }
 
-/// A value and its smoothed change per second.
-#[derive(Debug, Clone, Copy, Default)]
-struct SmoothedRate {
-    amount: f64,
-    per_second: f64,
-}
-
 impl SpoolForecast {
-    /// Updates the rates with a report taken at `now`. `confirmed_by_link` contains the lines confirmed on each link
-    /// since startup.
-    pub(crate) fn update<'a>(
-        &mut self,
-        report: &SpoolReport,
-        confirmed_by_link: impl IntoIterator<Item = (&'a str, u64)>,
-        now: ClockReading,
-    ) {
+    /// Updates the rates with a report taken at `now`, and the `progress` of the running links.
+    pub(crate) fn update(&mut self, report: &SpoolReport, progress: &[LinkProgress<'_>], now: ClockReading) {
         let elapsed_seconds = self
             .updated_at
             .map(|updated_at| now.steady().since(updated_at).as_secs_f64());
@@ -76,28 +53,16 @@ impl SpoolForecast {
 
         self.update_full_since(report, now.steady());
         self.capacity.update(report, elapsed_seconds.unwrap_or(0.0));
-        self.update_trends(report, now);
-        self.full_seconds = self.forecast_full_seconds(report, now.wall);
 
+        for link in progress {
+            let rates = self.links.entry(link.name.to_owned()).or_default();
+            rates.record_progress(link, now.steady());
+        }
         for link in &report.links {
-            // A renamed link starts with a backlog.
-            let amount = link.backlog.lines as f64;
-            let rate = self
-                .backlogs
-                .entry(link.name.clone())
-                .or_insert(SmoothedRate { amount, per_second: 0.0 });
-            rate.update_from_total(amount, elapsed_seconds);
+            let rates = self.links.entry(link.name.clone()).or_default();
+            rates.record_backlog(link, now);
         }
-
-        for (link, lines) in confirmed_by_link {
-            let amount = lines as f64;
-            let rate = self.confirmed_lines.entry(link.to_owned()).or_default();
-            // A reload resets the counter.
-            if amount < rate.amount {
-                rate.amount = 0.0;
-            }
-            rate.update_from_total(amount, elapsed_seconds);
-        }
+        self.full_seconds = self.forecast_full_seconds(report, now.wall);
     }
 
     fn update_full_since(&mut self, report: &SpoolReport, now: SteadyTime) {
@@ -129,15 +94,23 @@ impl SpoolForecast {
         self.dropped_lines = Some(dropped_lines);
     }
 
-    fn update_trends(&mut self, report: &SpoolReport, now: ClockReading) {
-        let mut previous_trends = std::mem::take(&mut self.trends);
-        for link in report.links.iter().filter(|link| !has_stopped(link, now.wall)) {
-            let lines = link.queued_lines().cast_signed() + link.unacknowledged.lines + link.set_aside.lines;
-
-            let mut trend = previous_trends.remove(&link.name).unwrap_or_default();
-            trend.record(lines, now.steady());
-            self.trends.insert(link.name.clone(), trend);
+    /// The unsent metrics of `link`, and how long they could pile up if all links failed together.
+    pub(crate) fn outlook(
+        &self,
+        report: &SpoolReport,
+        link: &SpoolLinkReport,
+        now: WallTime,
+    ) -> BacklogOutlook {
+        let outlook = self.capacity.outlook(report, link, now);
+        if self.is_draining {
+            return BacklogOutlook {
+                full_seconds: None,
+                metrics_per_minute: 0,
+                is_warming_up: false,
+                ..outlook
+            };
         }
+        outlook
     }
 
     /// Uses the same calculation as the outlook that other nodes get, but only for the backlogs that are growing.
@@ -151,10 +124,12 @@ impl SpoolForecast {
 
         let mut growth_rates = Vec::new();
         for link in report.links.iter().filter(|link| link.is_configured) {
-            let rate = if has_stopped(link, now) {
-                self.capacity.expected_rate(&link.name)
-            } else {
-                self.growth_per_second(&link.name)
+            let rate = match self.links.get(&link.name) {
+                // The producers may have sped up, as they often do during an incident.
+                Some(rates) if rates.is_stuck() => {
+                    self.capacity.expected_rate(&link.name).max(rates.ingest_rate())
+                }
+                _ => self.growth_per_second(&link.name),
             };
             growth_rates.push((link, rate));
         }
@@ -176,54 +151,17 @@ impl SpoolForecast {
 
     /// The lines per second by which `link` falls behind although it is delivering.
     pub(crate) fn growth_per_second(&self, link: &str) -> f64 {
-        self.trends.get(link).map_or(0.0, BacklogTrend::growth_per_second)
+        self.links.get(link).map_or(0.0, LinkRates::growth_per_second)
     }
 
     /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
     pub(crate) fn drain_seconds(&self, link: &str) -> f64 {
-        let backlog = self.backlogs.get(link).copied().unwrap_or_default();
-        if backlog.amount == 0.0 {
-            return 0.0;
-        }
-
-        let drain_rate = match self.paced_rates.get(link) {
-            _ if self.growth_per_second(link) > 0.0 => 0.0,
-            Some(&rate) => rate as f64,
-            None => -backlog.per_second,
-        };
-        if drain_rate > 0.0 {
-            backlog.amount / drain_rate
-        } else {
-            f64::INFINITY
-        }
+        self.links.get(link).map_or(0.0, LinkRates::drain_seconds)
     }
 
     /// Lines confirmed per second on `link`.
     pub(crate) fn confirmed_per_second(&self, link: &str) -> f64 {
-        self.confirmed_lines.get(link).map_or(0.0, |rate| rate.per_second)
-    }
-}
-
-/// Whether `link` has a backlog, and its next hop has confirmed nothing for a while.
-fn has_stopped(link: &SpoolLinkReport, now: WallTime) -> bool {
-    let has_backlog = link
-        .oldest_ms
-        .is_some_and(|oldest| now.since(oldest) >= MAX_IN_FLIGHT_AGE);
-    has_backlog
-        && link
-            .confirmed_ms
-            .is_none_or(|confirmed_at| now.since(confirmed_at) >= LATE_AGE)
-}
-
-impl SmoothedRate {
-    /// Sets the amount and updates the rate. `elapsed_seconds` is the time since the previous update, if any.
-    fn update_from_total(&mut self, amount: f64, elapsed_seconds: Option<f64>) {
-        if let Some(seconds) = elapsed_seconds {
-            let decay = DECAY_PER_MINUTE.powf(seconds / SECONDS_PER_MINUTE);
-            let current_rate = (amount - self.amount) / seconds;
-            self.per_second = self.per_second * decay + current_rate * (1.0 - decay);
-        }
-        self.amount = amount;
+        self.links.get(link).map_or(0.0, LinkRates::confirmed_per_second)
     }
 }
 
@@ -242,7 +180,13 @@ mod tests {
 
     fn spool_report(used_bytes: u64, backlog_lines: i64) -> SpoolReport {
         let backlog = BatchTotals { lines: backlog_lines, ..BatchTotals::default() };
-        let link = SpoolLinkReport { name: "eu".to_owned(), backlog, ..SpoolLinkReport::default() };
+        let link = SpoolLinkReport {
+            name: "eu".to_owned(),
+            backlog,
+            oldest_ms: Some(WallTime(-60_000)),
+            confirmed_ms: Some(WallTime::MAX),
+            ..SpoolLinkReport::default()
+        };
         SpoolReport {
             used_bytes,
             limit_bytes: LIMIT_BYTES,
@@ -260,7 +204,7 @@ mod tests {
         for second in 0..=600_i64 {
             forecast.update(
                 &spool_report(used_bytes(second.unsigned_abs()), backlog(second)),
-                [],
+                &[],
                 clock_at_ms(second * 1000),
             );
         }
@@ -287,13 +231,15 @@ mod tests {
                 is_configured: true,
                 accepted_lines: report.accepted.lines,
                 backlog,
+                delivered: totals(delivered_per_second * second),
                 oldest_ms: Some(WallTime(0)),
+                waiting_since_ms: Some(WallTime(0)),
                 confirmed_ms: Some(WallTime(1000 * second * delivered_per_second.signum())),
                 ..SpoolLinkReport::default()
             };
 
             edit(&mut report);
-            forecast.update(&report, [], clock_at_ms(second * 1000));
+            forecast.update(&report, &[], clock_at_ms(second * 1000));
         }
         forecast.seconds_until_full()
     }
@@ -338,25 +284,87 @@ mod tests {
     }
 
     #[test]
-    fn a_growing_backlog_has_no_time_to_drain_although_it_is_paced() {
-        let mut forecast = forecast_after_ten_minutes(|_| 0, |second| 100 * second);
-        forecast.paced_rates.insert("eu".to_owned(), 1000);
-        assert_eq!(forecast.drain_seconds("eu"), f64::INFINITY);
+    fn a_backlog_has_a_time_to_drain_only_while_it_shrinks() {
+        let paced = LinkProgress {
+            name: "eu",
+            is_delivering: true,
+            paced_rate: Some(1000),
+            ..LinkProgress::default()
+        };
+
+        for (change_per_second, is_shrinking) in [(100, false), (0, false), (-100, true)] {
+            let mut forecast = SpoolForecast::default();
+            for second in 0..300 {
+                let burst = if second % 10 == 9 { 5000 } else { 0 };
+                let report = spool_report(0, 100_000 + change_per_second * second + burst);
+                forecast.update(&report, &[paced], clock_at_ms(second * 1000));
+
+                let has_drain_time = forecast.drain_seconds("eu").is_finite();
+                assert_eq!(has_drain_time, is_shrinking && second >= 4, "{change_per_second} at {second}");
+            }
+        }
     }
 
     #[test]
-    fn a_link_shows_how_fast_it_is() {
+    fn a_link_shows_its_rate_from_the_first_second_after_each_connect() {
         let mut forecast = SpoolForecast::default();
-        for second in 0..=600 {
-            forecast.update(
-                &spool_report(0, 0),
-                [("eu", 70 * second)],
-                clock_at_ms(second.cast_signed() * 1000),
-            );
-        }
+        let mut link = LinkProgress { name: "eu", ..LinkProgress::default() };
+        let mut now_ms = 0;
 
-        assert!(is_approximately(forecast.confirmed_per_second("eu"), 70.0));
-        assert_eq!(forecast.confirmed_per_second("us"), 0.0);
+        for (seconds, rate) in [(5, 0), (90, 70), (20, 0), (90, 1800)] {
+            for _ in 0..seconds {
+                link.is_delivering = rate > 0;
+                link.confirmed_lines += rate;
+                now_ms += 1000;
+                forecast.update(&spool_report(0, 0), &[link], clock_at_ms(now_ms));
+                assert_eq!(forecast.confirmed_per_second("eu"), rate as f64, "at {now_ms}");
+            }
+        }
+    }
+
+    /// The forecast for each second of an outage that follows ten quiet minutes, and in which `lines_per_second` arrive.
+    fn countdown(lines_per_second: i64, is_broker_up: bool) -> Vec<f64> {
+        let totals = |lines| BatchTotals { batches: 1, lines, bytes: 10 * lines };
+        let mut forecast = SpoolForecast::default();
+        let mut seconds_until_full = Vec::new();
+
+        for second in -600..=60 {
+            let waiting = totals(lines_per_second * second.max(0));
+            let delivered_lines = 100 * (600 + second.min(0));
+            let mut report = spool_report(waiting.compacted_file_bytes(), 0);
+            report.accepted = totals(delivered_lines + waiting.lines);
+            report.compacted = report.accepted;
+
+            let link = &mut report.links[0];
+            link.is_configured = true;
+            link.accepted_lines = report.accepted.lines;
+            link.waiting_since_ms = (second > 0).then_some(WallTime(0));
+            if is_broker_up {
+                (link.delivered, link.unacknowledged) = (report.accepted, waiting);
+            } else {
+                (link.delivered, link.backlog) = (totals(delivered_lines), waiting);
+            }
+
+            forecast.update(&report, &[], clock_at_ms(second * 1000));
+            seconds_until_full.push(forecast.seconds_until_full());
+        }
+        seconds_until_full.split_off(600)
+    }
+
+    #[test]
+    fn the_countdown_starts_in_the_tenth_second_of_an_outage() {
+        for is_broker_up in [false, true] {
+            let countdown = countdown(100, is_broker_up);
+            for (second, &seconds) in countdown.iter().enumerate().skip(10) {
+                assert!(is_approximately(seconds, 971.0 - second as f64), "{seconds} at {second}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_spool_that_has_half_filled_in_a_minute_lasts_another_minute() {
+        let seconds = countdown(810, false)[60];
+        assert!(is_approximately(seconds, 60.0), "{seconds}");
     }
 
     #[test]
@@ -368,10 +376,10 @@ mod tests {
     #[test]
     fn a_spool_that_rejects_metrics_is_full_even_below_its_limit() {
         let mut forecast = SpoolForecast::default();
-        forecast.update(&SpoolReport { is_full: true, ..spool_report(900_000, 0) }, [], clock_at_ms(0));
+        forecast.update(&SpoolReport { is_full: true, ..spool_report(900_000, 0) }, &[], clock_at_ms(0));
         assert_eq!(forecast.seconds_until_full(), 0.0);
 
-        forecast.update(&spool_report(800_000, 0), [], clock_at_ms(1000));
+        forecast.update(&spool_report(800_000, 0), &[], clock_at_ms(1000));
         assert_eq!(forecast.seconds_until_full(), f64::INFINITY);
     }
 
@@ -382,7 +390,7 @@ mod tests {
             let mut report = spool_report(900_000, 0);
             let dropped = BatchTotals { lines: dropped_lines, ..BatchTotals::default() };
             report.links[0].dropped.insert(DropReason::SpoolLimit, dropped);
-            forecast.update(&report, [], now_ms);
+            forecast.update(&report, &[], now_ms);
             forecast.seconds_until_full()
         };
 
@@ -419,8 +427,11 @@ mod tests {
     #[test]
     fn a_clock_set_back_does_not_spoil_the_forecast() {
         let mut forecast = forecast_after_ten_minutes(|_| 0, |second| 100_000 - 100 * second);
-        forecast.update(&spool_report(0, 40_000), [], clock_at_ms(0));
-        forecast.update(&spool_report(0, 39_900), [], clock_at_ms(1000));
+        let now = ClockReading {
+            wall: WallTime(0),
+            wall_offset: forwarder::ClockOffset(-601_000),
+        };
+        forecast.update(&spool_report(0, 39_900), &[], now);
 
         assert!(is_approximately(forecast.drain_seconds("eu"), 399.0));
     }

@@ -50,6 +50,7 @@ impl NodeGauges<'_> {
         self.register_estimate_metrics(&registry)?;
         self.register_carbon_metrics(&registry)?;
         self.register_watermark_metrics(&registry)?;
+        self.register_site_backlog_metrics(&registry)?;
         self.register_unverified_metrics(&registry)?;
         Ok(registry)
     }

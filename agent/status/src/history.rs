@@ -92,7 +92,11 @@ impl StatusChartHistory {
             self.points.pop_front();
         }
 
-        let backlogs = report.links.iter().map(|link| link.backlog.lines).collect();
+        let backlogs = report
+            .links
+            .iter()
+            .map(|link| link.waiting_lines().cast_signed())
+            .collect();
         let used_bytes = report.used_bytes + report.wal_bytes;
         self.points.push_back(StatusChartPoint {
             sampled_at: now,

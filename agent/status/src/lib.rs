@@ -26,6 +26,7 @@ mod problem;
 mod problem_log;
 pub mod problems;
 mod silence;
+pub mod site_backlog;
 pub mod sites;
 pub mod survey;
 pub(crate) mod topology_file;
@@ -59,6 +60,7 @@ use crate::network::NetworkPathView;
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
 use crate::peers::PeerView;
 use crate::problems::StatusProblem;
+use crate::site_backlog::SiteBacklogView;
 use crate::sites::{DeliveryGap, WatermarkView};
 use crate::topology_file::LoadedTopologyView;
 
@@ -105,6 +107,8 @@ pub struct NodeStatus {
     /// The watermark of each origin in each database that the node writes to.
     #[serde(rename = "complete")]
     pub watermarks: Vec<WatermarkView>,
+    /// The backlog of each site for which the node has the whole figure.
+    pub site_backlogs: Vec<SiteBacklogView>,
     /// The presumed backlog and remaining time of each agent that sends to this node and is cut off.
     pub estimates: Vec<SpoolEstimate>,
     /// The time ranges whose metrics arrived late, newest first.
@@ -302,7 +306,7 @@ pub struct LinkStatusView {
     pub confirmed_batches: u64,
     /// The number of metrics in those batches.
     pub confirmed_lines: u64,
-    /// Metrics confirmed per second, averaged over about a minute. 0 while nothing is being delivered.
+    /// Metrics confirmed per second in the last minute, or since the link came up. 0 while nothing is being delivered.
     pub confirmed_per_second: f64,
     /// Estimated time to drain the backlog: at the current rate, or after the link recovers.
     pub drain_seconds: Option<u64>,

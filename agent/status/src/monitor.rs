@@ -6,7 +6,7 @@ mod sites;
 mod snapshots;
 mod tick;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use forwarder::stomp::DRAINED_MESSAGE;
 use forwarder::{Clock, ClockReading, LinkState, LinkWatch, SteadyTime, WallTime};
 use metrics::MetricsError;
 use parking_lot::{Mutex, MutexGuard};
-use pipeline::delivery::{BacklogOutlook, ReadOnlyDelivery};
+use pipeline::delivery::ReadOnlyDelivery;
 use pipeline::ingest::Intake;
 use pipeline::peers::{PeerTracker, RecentClockLag};
 use serde::Serialize;
@@ -69,8 +69,8 @@ struct NodeMonitorState {
     sender_clock_lag: RecentClockLag,
     inputs: InputActivityTracker,
     forecast: SpoolForecast,
-    /// How long the spool would last without the next hops, by backlog.
-    outlooks: HashMap<String, BacklogOutlook>,
+    /// The report of the last tick.
+    latest_report: Option<SpoolReport>,
     history: StatusChartHistory,
     sites: SiteMonitor,
     /// Whether the last watermark update has told the next hops that the agent is drained.
@@ -255,11 +255,6 @@ impl NodeMonitor {
         }
     }
 
-    /// How long `backlog` could grow without its next hop. `None` in the first minute.
-    pub fn outlook(&self, backlog: &str) -> Option<BacklogOutlook> {
-        self.lock_state().outlooks.get(backlog).copied()
-    }
-
     /// The reason why the node is rejecting metrics. `None` if it is accepting them.
     pub fn ingest_rejection_reason(&self) -> Option<&'static str> {
         if self.is_draining() {
@@ -275,10 +270,13 @@ impl NodeMonitor {
         self.0.state.lock()
     }
 
-    /// Adjusts the timestamps in `report` for clock steps, and returns the current time.
+    /// Adjusts `report` for clock steps and for the age of its messages, and returns the current time.
     fn read_clock_and_adjust_report(&self, report: &mut SpoolReport) -> ClockReading {
         let now = self.0.clock.read();
         self.lock_state().skew_corrector.correct_timestamps(report, now);
+        for link in &mut report.links {
+            link.discount_recent_messages(now.wall);
+        }
         now
     }
 

@@ -114,7 +114,7 @@ impl OutageTracker {
 
     fn record_link_state(&mut self, link: &LinkStatusView, spool: &SpoolReport, now: ClockReading) {
         let report = spool.links.iter().find(|report| report.name == link.name);
-        let backlog_lines = report.map_or(0, |report| report.backlog.lines);
+        let backlog_lines = report.map_or(0, |report| report.waiting_lines().cast_signed());
         let oldest = report.and_then(|report| report.oldest_ms);
 
         let failure_key = OutageKey::for_failure(&link.name);

@@ -172,7 +172,7 @@ fn observe_site(
     let is_source_inaudible = late_sources.iter().any(|source| !outages.can_hear(source));
 
     // An agent keeps receiving while its database is down, so it can still see that a site has failed.
-    let has_seen_site_fail = snapshot.spools_all_metrics && !late_sources.is_empty();
+    let has_seen_site_fail = snapshot.plan.spools_all_metrics && !late_sources.is_empty();
     let is_database_down = outages.databases.contains(&site.database);
 
     SiteObservation {

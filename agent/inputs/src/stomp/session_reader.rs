@@ -477,7 +477,15 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             .peer_tracker
             .on_direct_batch(peer.name(), decoded.sender_status.clone(), now);
         if let Some(origin) = &decoded.batch.origin {
-            settings.delivery.watermarks.on_batch_received(origin);
+            let watermarks = &settings.delivery.watermarks;
+            let site_clock = settings.peer_tracker.clocks().offset_of(origin.site(), now);
+            watermarks.on_batch_received(origin);
+            watermarks.on_batch_processed(
+                origin.site(),
+                decoded.batch.accepted_time_range().last,
+                site_clock,
+                now.wall,
+            );
         }
 
         let sender = LineSenderIdentity { input: InputKind::Node, ..self.sender.clone() };

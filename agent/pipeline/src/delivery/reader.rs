@@ -238,8 +238,17 @@ impl DeliveryObserver for ReaderDeliveryObserver {
             }
         }
 
-        // Only senders and origins that the topology expects are recorded in the spool.
         let watermarks = &self.delivery.watermarks;
+        let site = record.origin.site();
+        let now = self.clock.read();
+        watermarks.on_batch_processed(
+            site,
+            record.accepted_at.last,
+            self.peers.clocks().offset_of(site, now),
+            now.wall,
+        );
+
+        // Only senders and origins that the topology expects are recorded in the spool.
         let sender = record.origin.hops.last()?.clone();
         if !watermarks.is_expected_origin(&sender) {
             return None;

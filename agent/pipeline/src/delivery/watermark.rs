@@ -62,7 +62,8 @@ use feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use in_progress::InProgressMessages;
 pub use message::{OriginWatermarks, WatermarkMessage};
 use message::{WatermarkClaim, advance_watermarks};
-pub use outlook::{BacklogOutlook, DatedOutlook};
+pub use outlook::{BacklogOutlook, OriginOutlooks};
+use outlook::{DatedOutlook, SiteContact};
 pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
@@ -103,8 +104,8 @@ pub struct OutletUpdate {
     /// Whether the agent accepts no metrics and has delivered all that it had. The next hops then do not suspect a loss
     /// if its spool is replaced.
     pub is_drained: bool,
-    /// How long the backlog could grow.
-    pub outlook: Option<BacklogOutlook>,
+    /// The metrics of each origin that have yet to pass the outlet.
+    pub outlooks: OriginOutlooks,
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     pub replays: Option<Vec<ReportedReplayProgress>>,
 }
@@ -144,6 +145,8 @@ struct WatermarkTrackerState {
     downtimes: DowntimeHistory,
     reader_clocks: FastReaderClocks,
     arrivals: Arrivals,
+    /// By origin.
+    contacts: HashMap<String, SiteContact>,
 
     /// The state for links with `acks: broker`.
     reconciliation: BrokerReconciliationState,
@@ -241,8 +244,24 @@ impl WatermarkTracker {
         }
 
         let sent_at = to_local_time(watermark.sent_at, sender_clock);
-        feed.checkpoint.record_outlook(watermark.outlook, sent_at, now);
+        for (origin, outlook) in watermark.take_outlooks() {
+            feed.record_outlook(&origin, DatedOutlook { reported_ms: sent_at, outlook }, now);
+            state.contacts.entry(origin).or_default().on_report(sent_at, now);
+        }
         feed.on_watermark(watermark, now);
+    }
+
+    /// Records that this node has processed a batch that `site` accepted at `accepted_at` on its `site_clock`.
+    pub fn on_batch_processed(
+        &self,
+        site: &str,
+        accepted_at: WallTime,
+        site_clock: ClockOffset,
+        now: WallTime,
+    ) {
+        if let Some(contact) = self.0.lock().contacts.get_mut(site) {
+            contact.on_batch(to_local_time(accepted_at, site_clock), now);
+        }
     }
 
     /// Makes a `watermark` rest on the broker's receipts alone, if the readers of its queue cannot compare their
@@ -377,7 +396,7 @@ impl WatermarkTracker {
             sent_messages,
             is_provisional,
             is_drained,
-            outlook,
+            mut outlooks,
             replays,
         } = update;
         let state = &mut *self.0.lock();
@@ -419,7 +438,8 @@ impl WatermarkTracker {
 
         let mut watermark = state.new_watermark(&outlet.name, claim, now);
         watermark.is_drained = is_drained;
-        watermark.outlook = outlook;
+        watermark.outlook = outlooks.remove(&state.plan.node);
+        watermark.relayed_outlooks = outlooks;
         watermark.replays = replays;
         state.describe_slow_clocks(&mut watermark, sender_clocks);
 
@@ -445,6 +465,7 @@ impl WatermarkTracker {
         state.downtimes.rotate();
         state.reader_spools.give_up_on_removed_readers(&state.plan.sites, now);
 
+        state.contacts.retain(|site, _| state.plan.sites.contains(site));
         state.planned_at.retain(|site, _| state.plan.sites.contains(site));
         for origin in &state.origins {
             state.planned_at.insert(origin.clone(), now);

@@ -4,7 +4,7 @@
 mod reading;
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
@@ -137,6 +137,12 @@ impl ReplayPass {
 
     pub(super) fn unsent_lines(&self) -> u64 {
         self.unread_lines + self.slice.unsent_lines
+    }
+
+    /// The range of the copies that the current slice has added to the backlog.
+    pub(super) fn sent_copies(&self) -> Option<RangeInclusive<BatchRowId>> {
+        let copies = &self.slice.sent_copies;
+        Some(*copies.first()?..=*copies.last()?)
     }
 
     /// Runs one short step. After an error, the step can be repeated.

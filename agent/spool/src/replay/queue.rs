@@ -2,6 +2,7 @@
 //! a restart.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -216,6 +217,11 @@ impl ReplayQueue {
         let waiting_lines: u64 = replays.waiting.iter().map(|request| request.lines).sum();
         let lines = waiting_lines + replays.pass.as_ref().map_or(0, ReplayPass::unsent_lines);
         Some(ReplayBacklog { lines, requested_at })
+    }
+
+    /// The range of batches that contains the undelivered copies of `link`.
+    pub(crate) fn copies_in_flight(&self, link: LinkRowId) -> Option<RangeInclusive<BatchRowId>> {
+        self.links.get(&link)?.pass.as_ref()?.sent_copies()
     }
 
     /// Whether a request is already about to send the lines that `selection` wants from `delivery`.

@@ -132,6 +132,20 @@ pub(crate) fn mark_as_requeued(
     Ok(())
 }
 
+/// The number of lines in the replay copies among `rows` that `link` has in `state`.
+pub(crate) fn count_copied_lines(
+    db: &Connection,
+    link: LinkRowId,
+    state: BatchDeliveryState,
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<i64, rusqlite::Error> {
+    let sql =
+        "SELECT coalesce(sum(batch.lines), 0) FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
+        WHERE link = ?1 AND state = ?2 AND delivery.batch BETWEEN ?3 AND ?4 AND copy_of IS NOT NULL";
+    db.prepare_cached(sql)?
+        .query_row((link, state, rows.start(), rows.end()), |row| row.get(0))
+}
+
 /// Records that lines of `original` were sent again in a `period`, so that a replay of that period selects it.
 pub(crate) fn record_replay(
     tx: &Connection,

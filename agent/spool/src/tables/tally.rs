@@ -1,6 +1,7 @@
 //! Tallies count batches, lines and bytes per link, origin and [`TallyAccount`]. They are updated in the same
 //! transaction as the rows they count. The counters of the node as a whole are stored under [`LinkRowId::NODE`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use foldhash::HashMap;
@@ -80,25 +81,48 @@ pub(crate) fn account_total(db: &Connection, account: TallyAccount) -> Result<Ba
         .query_row([account.as_str()], |row| BatchTotals::from_row(row, 0))
 }
 
-/// All accounts of a link, summed over all origins. One query reads them.
-pub(crate) struct LinkTallyTotals(Vec<(String, BatchTotals)>);
+/// All accounts of a link. One query reads them.
+pub(crate) struct LinkTallyTotals(Vec<TallyRow>);
+
+struct TallyRow {
+    origin: String,
+    account: String,
+    amount: BatchTotals,
+}
 
 impl LinkTallyTotals {
     pub(crate) fn read(db: &Connection, link: LinkRowId) -> Result<Self, rusqlite::Error> {
         let mut statement =
-            db.prepare_cached("SELECT reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
-        let rows = statement.query_map([link], |row| Ok((row.get(0)?, BatchTotals::from_row(row, 1)?)))?;
+            db.prepare_cached("SELECT origin, reason, batches, lines, bytes FROM tally WHERE link = ?1")?;
+        let rows = statement.query_map([link], |row| {
+            Ok(TallyRow {
+                origin: row.get(0)?,
+                account: row.get(1)?,
+                amount: BatchTotals::from_row(row, 2)?,
+            })
+        })?;
         rows.collect::<Result<_, _>>().map(Self)
     }
 
+    /// The sum over all origins.
     pub(crate) fn get(&self, account: TallyAccount) -> BatchTotals {
         let mut total = BatchTotals::default();
-        for (name, amount) in &self.0 {
-            if name == account.as_str() {
-                total = total.combine_fields(*amount, i64::saturating_add);
-            }
+        for row in self.rows(account) {
+            total = total.combine_fields(row.amount, i64::saturating_add);
         }
         total
+    }
+
+    /// The lines of each origin that has batches in `account`.
+    pub(crate) fn lines_by_origin(&self, account: TallyAccount) -> BTreeMap<String, i64> {
+        self.rows(account)
+            .filter(|row| row.amount.batches > 0)
+            .map(|row| (row.origin.clone(), row.amount.lines))
+            .collect()
+    }
+
+    fn rows(&self, account: TallyAccount) -> impl Iterator<Item = &TallyRow> {
+        self.0.iter().filter(move |row| row.account == account.as_str())
     }
 }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use status::NodeKind;
 use status::problems::{Severity, StatusProblem};
-use status::survey::overview::{MeshOverview, format_name_list};
+use status::survey::overview::{MeshNodeView, MeshOverview, format_name_list};
 
 use super::node_page::format_seconds;
 use crate::cli::escape::EscapedLine;
@@ -110,7 +110,7 @@ impl NagiosResult {
 
         // The total is unknown if the backlog of any agent is unknown.
         let backlog = agents
-            .map(|agent| agent.stats.waiting_metrics)
+            .map(backlog_of_site)
             .try_fold(0_i64, |sum, lines| Some(sum.saturating_add(lines?)));
         Self::from_problems(
             &format!("mesh {mesh}"),
@@ -149,7 +149,7 @@ impl NagiosResult {
         }
 
         let mut result =
-            Self::from_problems(&format!("site {name}"), problems.into_iter(), site.stats.waiting_metrics);
+            Self::from_problems(&format!("site {name}"), problems.into_iter(), backlog_of_site(site));
         if let Some(seconds) = site.watermarks.first().and_then(|watermark| watermark.behind_seconds) {
             result.text += &format!("complete until {} ago\n", format_seconds(seconds));
         }
@@ -170,6 +170,14 @@ impl NagiosResult {
 /// Escapes text for plugin output. Nagios treats anything after a `|` as performance data.
 fn escape_plugin_output(text: impl Display) -> String {
     EscapedLine(text).to_string().replace('|', "¦")
+}
+
+/// The site's backlog figure, or else what waits in its spool.
+fn backlog_of_site(site: &MeshNodeView) -> Option<i64> {
+    match site.backlog {
+        Some(backlog) => Some(backlog.metrics.try_into().unwrap_or(i64::MAX)),
+        None => site.stats.waiting_metrics,
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use status::losses::format_date_time;
 use status::survey::overview::{HealthLevel, MeshNodeView, MeshOverview};
 use status::{NodeKind, NodeStatus};
 
-use super::node_page::{format_seconds, watermark_age_cell};
+use super::node_page::{format_seconds, site_backlog_cells, watermark_age_cell};
 use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 
@@ -49,7 +49,10 @@ impl MeshStatus {
             &["NODE", "STATE", "COMPLETE UNTIL", "WAITING", "UNACKED", "OLDEST", "FULL IN", "WHAT"],
             &rows,
         );
-        if nodes.iter().any(|node| node.estimate.is_some()) {
+        if nodes
+            .iter()
+            .any(|node| node.estimate.is_some() || node.backlog.is_some_and(|backlog| backlog.is_estimated()))
+        {
             table += &screen.paint(TerminalTextStyle::Faint, "~ estimated from the agent's last report");
             table.push('\n');
         }
@@ -83,14 +86,21 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
 
     let stats = &node.stats;
     let format_metrics = |lines: i64| format_thousands(lines.max(0).unsigned_abs());
-    let mut backlog = match stats.waiting_metrics {
-        Some(lines) => format_metrics(lines),
-        None if node.kind == NodeKind::Agent => "?".to_owned(),
-        None => String::new(),
+    let [backlog, oldest] = match (node.backlog, stats.waiting_metrics) {
+        (Some(backlog), _) => site_backlog_cells(backlog),
+        // Without a writer's figure, only the node's own spool is known.
+        (None, Some(lines)) => [
+            TableCell::number(format_metrics(
+                lines.saturating_add(stats.unacknowledged_metrics.unwrap_or(0)),
+            )),
+            TableCell::number(stats.oldest_seconds.map(format_seconds).unwrap_or_default()),
+        ],
+        (None, None) if node.kind == NodeKind::Agent => [TableCell::number("?"), TableCell::default()],
+        (None, None) => Default::default(),
     };
+
     let mut full_time = stats.full_seconds.map(format_seconds);
     if let Some(estimate) = &node.estimate {
-        backlog = format!("~{}", format_thousands(estimate.waiting_metrics));
         full_time = match estimate.full_seconds {
             Some(0) => Some("~full".to_owned()),
             seconds => seconds.map(|seconds| format!("~{}", format_seconds(seconds))),
@@ -102,9 +112,9 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
         TableCell::text(&node.name),
         state,
         watermark,
-        TableCell::number(backlog),
+        backlog,
         TableCell::number(unacknowledged.map(format_metrics).unwrap_or_default()),
-        TableCell::number(stats.oldest_seconds.map(format_seconds).unwrap_or_default()),
+        oldest,
         TableCell::number(full_time.unwrap_or_default()),
         TableCell::text(format_node_details(node)),
     ]

@@ -12,6 +12,7 @@ use spool::{LinkMode, SpoolLinkReport};
 use status::losses::format_date_time;
 use status::next_hop::NextHopDetails;
 use status::peers::PeerView;
+use status::site_backlog::SiteBacklog;
 use status::{LinkStatusView, NodeKind, NodeStatus};
 use topology::text::format_size;
 
@@ -19,7 +20,7 @@ use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 
-const LINK_HEADINGS: [&str; 14] = [
+const LINK_HEADINGS: [&str; 15] = [
     "LINK",
     "STATE",
     "MODE",
@@ -29,6 +30,7 @@ const LINK_HEADINGS: [&str; 14] = [
     "RATE/S",
     "DELIVERED",
     "UNACKED",
+    "REPLAY",
     "SET ASIDE",
     "HELD",
     "IN FLIGHT",
@@ -177,8 +179,21 @@ fn outbound_link_row(
     let in_flight = number_cell(link.in_flight_batches as u64);
     let empty = TableCell::default;
     // The cells follow `LINK_HEADINGS`, apart from the mode. The empty ones come from the spool: the backlog's size, age
-    // and drain time, and then the unacknowledged, set-aside and held lines.
-    vec![name, state, empty(), empty(), empty(), rate, delivered, empty(), empty(), empty(), in_flight]
+    // and drain time, and then the unacknowledged, replayed, set-aside and held lines.
+    vec![
+        name,
+        state,
+        empty(),
+        empty(),
+        empty(),
+        rate,
+        delivered,
+        empty(),
+        empty(),
+        empty(),
+        empty(),
+        in_flight,
+    ]
 }
 
 /// Returns the row for a backlog that is served to subscribers, or whose link was removed from the topology.
@@ -208,9 +223,11 @@ fn backlog_row(
             TableCell::default()
         }
     };
-    let oldest = report.oldest_ms.map(|oldest| rounded_age(now, oldest).to_string());
+    let oldest = report
+        .waiting_since_ms
+        .map(|oldest| rounded_age(now, oldest).to_string());
     let drain_time = match drain_seconds {
-        Some(seconds) if oldest.is_some() => format_seconds(seconds.max(1)),
+        Some(seconds) if report.oldest_ms.is_some() => format_seconds(seconds.max(1)),
         _ => String::new(),
     };
 
@@ -218,12 +235,13 @@ fn backlog_row(
     vec![
         TableCell::text(&report.name),
         state,
-        number_cell(non_negative(report.backlog.lines)),
+        number_cell(report.waiting_lines()),
         TableCell::number(oldest.unwrap_or_default()),
         TableCell::number(drain_time),
         rate,
         number_cell(non_negative(report.delivered.lines)),
-        nonzero_cell(report.unacknowledged_lines()),
+        nonzero_cell(report.unacknowledged_lines() - report.unacknowledged_replay_lines),
+        nonzero_cell(report.undelivered_replay_lines().cast_signed()),
         nonzero_cell(report.set_aside.lines),
         nonzero_cell(report.held.lines),
         TableCell::default(),
@@ -238,17 +256,34 @@ fn watermark_table(status: &NodeStatus) -> StatusTable {
 
     let mut rows = Vec::new();
     for watermark in watermarks.into_iter().take(MAX_WATERMARK_ROWS) {
+        let view = status.site_backlogs.iter().find(|view| {
+            view.origin == watermark.origin && view.database.as_ref() == Some(&watermark.database)
+        });
+        let [backlog, oldest] = view.map(|view| site_backlog_cells(view.backlog)).unwrap_or_default();
+
         rows.push(vec![
             TableCell::text(&watermark.origin),
             TableCell::text(&watermark.database),
             watermark_age_cell(watermark.until_ms, status.now_ms),
+            backlog,
+            oldest,
             TableCell::text(watermark.waits_for.as_deref().unwrap_or_default()),
         ]);
     }
     StatusTable {
-        headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WHY"],
+        headings: &["ORIGIN", "DATABASE", "COMPLETE UNTIL", "WAITING", "OLDEST", "WHY"],
         rows,
     }
+}
+
+/// The cells of the `WAITING` and `OLDEST` columns.
+pub(super) fn site_backlog_cells(backlog: SiteBacklog) -> [TableCell; 2] {
+    let prefix = if backlog.is_estimated() { "~" } else { "" };
+    let oldest = match backlog.oldest_seconds {
+        0 => String::new(),
+        seconds => format!("{prefix}{}", format_seconds(seconds)),
+    };
+    [TableCell::number(format!("{prefix}{}", format_thousands(backlog.metrics))), TableCell::number(oldest)]
 }
 
 /// Formats the age of a watermark.
@@ -286,8 +321,12 @@ fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
     } else {
         TerminalTextStyle::Plain
     };
-    let oldest = peer
-        .backlog_oldest_ms
+
+    // The table of watermarks has the better figure, and a silent peer's is outdated.
+    let shows_backlog = !is_silent && status.site_backlogs.iter().all(|view| view.origin != peer.name);
+    let backlog = peer.backlog_metrics.filter(|_| shows_backlog);
+    let oldest = backlog
+        .and(peer.backlog_oldest_ms)
         .map(|oldest| rounded_age(status.now_ms, oldest).to_string());
 
     let health = status.peer_health.iter().find(|health| health.name == peer.name);
@@ -299,8 +338,7 @@ fn peer_row(peer: &PeerView, status: &NodeStatus) -> Vec<TableCell> {
     vec![
         TableCell::text(&peer.name),
         TableCell::text(last_seen).with_tone(tone),
-        peer.backlog_metrics
-            .map_or_else(TableCell::default, |lines| number_cell(non_negative(lines))),
+        backlog.map_or_else(TableCell::default, |lines| number_cell(non_negative(lines))),
         TableCell::number(oldest.unwrap_or_default()),
         TableCell::text(worst_problem).with_tone(TerminalTextStyle::Warning),
     ]

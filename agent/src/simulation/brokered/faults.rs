@@ -5,12 +5,14 @@
 //! - After [`DETECTION_TIME`], it shows exactly one problem and one box or edge at fault per broken component.
 //! - `status -t`, `/mesh` and the consumers then agree, and a site that is cut off has a countdown.
 //! - The status and the `/mesh` of every other node name a broken component or the path to it, or cannot tell.
+//! - From the first tick on, all views show the true backlog of each site.
 //! - All that holds for [`FAULT_DURATION`], although an earlier fault of another kind has left its errors behind.
 //! - After the repair, neither `/mesh` nor any node's status raises anything new.
 //! - The deployment ends up healthy, and Graphite has every line.
 
 mod checks;
 mod deployment;
+mod figures;
 mod views;
 
 use std::collections::BTreeSet;
@@ -198,6 +200,7 @@ async fn break_and_repair(faults: &[Fault], culprits: BTreeSet<Component>) {
             .concat()
         };
         violations.extend(views::check_other_views(&seen, &culprits, broken_at.elapsed() >= DETECTION_TIME));
+        violations.extend(figures::check_figures(&seen, faults, 1));
         timeline.record("fault", broken_at, &seen, violations);
 
         if broken_at.elapsed() >= FAULT_DURATION {

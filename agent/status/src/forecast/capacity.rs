@@ -80,38 +80,36 @@ impl SpoolCapacity {
         self.low_seconds >= LOW_CAPACITY_DELAY.as_secs_f64()
     }
 
-    /// The outlook of each backlog in `report`, assuming that all links fail together. Empty in the first minute.
-    pub(crate) fn outlooks(&self, report: &SpoolReport, now: WallTime) -> HashMap<String, BacklogOutlook> {
-        let mut outlooks = HashMap::new();
-        let Some(node_rate) = self.accepted_lines.expected() else {
-            return outlooks;
-        };
-
+    /// The outlook of `link`, assuming that all links fail together.
+    pub(super) fn outlook(
+        &self,
+        report: &SpoolReport,
+        link: &SpoolLinkReport,
+        now: WallTime,
+    ) -> BacklogOutlook {
         let free_bytes = if report.is_full { 0 } else { report.remaining_bytes() };
-        let spool_seconds = self.seconds_to_fill(free_bytes as f64, node_rate);
+        let spool_seconds = self.seconds_to_fill(free_bytes as f64, self.accepted_lines.expected());
+        let link_rate = self.expected_rate(&link.name);
+        let seconds = spool_seconds.min(self.seconds_until_link_limit(link, link_rate, now));
+        let is_warming_up = self.accepted_lines.is_warming_up();
 
-        for link in &report.links {
-            let link_rate = self.expected_rate(&link.name);
-            let seconds = spool_seconds.min(self.seconds_until_link_limit(link, link_rate, now));
-            let outlook = BacklogOutlook {
-                full_seconds: floor_seconds(seconds),
-                waiting_metrics: link.backlog.lines.max(0).unsigned_abs(),
-                metrics_per_minute: floor_seconds(link_rate * 60.0).unwrap_or(0),
-            };
-            outlooks.insert(link.name.clone(), outlook);
+        BacklogOutlook {
+            full_seconds: if is_warming_up { None } else { floor_seconds(seconds) },
+            waiting_metrics: link.queued_new_lines(),
+            oldest_seconds: link.queued_since_ms.map_or(0, |time| now.since(time).as_secs()),
+            metrics_per_minute: floor_seconds(link_rate * 60.0).unwrap_or(0),
+            is_warming_up,
+            is_estimated: false,
         }
-        outlooks
     }
 
     /// The lines per second that `link` is expected to get during an outage.
     pub(super) fn expected_rate(&self, link: &str) -> f64 {
-        let expected = |rate: &IngestRate| rate.expected().unwrap_or(rate.daily_average());
-
         // A link also counts the metrics that it resends or replays.
-        let node_rate = expected(&self.accepted_lines);
+        let node_rate = self.accepted_lines.expected();
         self.lines_by_link
             .get(link)
-            .map_or(node_rate, expected)
+            .map_or(node_rate, IngestRate::expected)
             .min(node_rate)
     }
 
@@ -136,11 +134,7 @@ impl SpoolCapacity {
         }
 
         // Links that get the same metrics share their batches.
-        let node_rate = self
-            .accepted_lines
-            .expected()
-            .unwrap_or(self.accepted_lines.daily_average());
-        let rate = node_rate.max(highest_rate).min(total_rate);
+        let rate = self.accepted_lines.expected().max(highest_rate).min(total_rate);
         Some(self.seconds_to_fill(free_bytes, rate)).filter(|seconds| seconds.is_finite())
     }
 
@@ -225,7 +219,9 @@ mod tests {
         }
 
         fn full_seconds(&self) -> Option<u64> {
-            self.capacity.outlooks(&self.report, WallTime(0))["eu"].full_seconds
+            self.capacity
+                .outlook(&self.report, &self.report.links[0], WallTime(0))
+                .full_seconds
         }
     }
 
@@ -259,8 +255,6 @@ mod tests {
     #[test]
     fn the_outlook_follows_a_rise_within_minutes() {
         let mut spool = SimulatedSpool::new(true);
-        assert!(spool.capacity.outlooks(&spool.report, WallTime(0)).is_empty());
-
         spool.run(60, 0);
         assert_eq!(spool.full_seconds(), None);
         spool.run(3, 100);

@@ -72,12 +72,17 @@ impl IngestRate {
     }
 
     /// The rate to expect during an outage: the daily average, or a higher rate that has lasted for most of the recent
-    /// minutes. `None` in the first minute.
-    pub(super) fn expected(&self) -> Option<f64> {
+    /// minutes.
+    pub(super) fn expected(&self) -> f64 {
         let mut rates = Vec::from(self.recent_rates.clone());
         rates.sort_by(f64::total_cmp);
 
-        let median = rates.get(rates.len() / 2)?;
-        Some(self.daily_average().max(*median))
+        let median = rates.get(rates.len() / 2).copied().unwrap_or(0.0);
+        self.daily_average().max(median)
+    }
+
+    /// Whether the counter has been observed for less than a minute, in which one burst can look like a high rate.
+    pub(super) fn is_warming_up(&self) -> bool {
+        self.recent_rates.is_empty()
     }
 }

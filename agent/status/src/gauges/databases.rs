@@ -1,4 +1,4 @@
-//! Gauges for what has reached the databases: watermarks, unverified ranges and carbon's drop counters.
+//! Gauges for what has reached the databases: watermarks, site backlogs, unverified ranges and carbon's drop counters.
 
 use metrics::{MetricRegistry, MetricsError};
 use pipeline::delivery::ContactBreakCause;
@@ -6,6 +6,7 @@ use pipeline::delivery::RestartRecoveryState;
 
 use super::{NodeGauges, unix_seconds};
 use crate::carbon::CarbonDropStatus;
+use crate::site_backlog::SiteBacklogView;
 use crate::sites::SiteWatermarkStatus;
 
 impl NodeGauges<'_> {
@@ -62,6 +63,28 @@ impl NodeGauges<'_> {
                 None => f64::INFINITY,
             };
             etas.with_label_values(&values).set(eta_seconds);
+        }
+        Ok(())
+    }
+
+    pub(super) fn register_site_backlog_metrics(
+        &self,
+        registry: &MetricRegistry,
+    ) -> Result<(), MetricsError> {
+        let labels = ["mesh", "origin", "database", "source"];
+
+        let help = "Metrics that the origin has accepted and that are not yet in the database, without replays. \
+                    `source` is measured or estimated. `database` is empty in the origin's own figure.";
+        let counts = registry.register_gauge_vec("packetboat_site_backlog_metrics", help, &labels)?;
+
+        let help = "Time since the origin accepted the oldest of those metrics; 0 if there is none.";
+        let ages = registry.register_gauge_vec("packetboat_site_backlog_age_seconds", help, &labels)?;
+
+        for SiteBacklogView { origin, database, backlog } in &self.status.site_backlogs {
+            let database = database.as_deref().unwrap_or_default();
+            let values = [&*self.status.mesh, origin, database, backlog.source.into()];
+            counts.with_label_values(&values).set(backlog.metrics as f64);
+            ages.with_label_values(&values).set(backlog.oldest_seconds as f64);
         }
         Ok(())
     }

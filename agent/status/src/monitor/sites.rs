@@ -3,13 +3,16 @@
 use std::collections::{HashMap, HashSet};
 
 use forwarder::pace::CatchUpLimit;
-use forwarder::{ClockReading, LinkState};
-use pipeline::delivery::{Arrivals, LATE_THRESHOLD, WatermarkSnapshot};
+use forwarder::{ClockReading, LinkState, WallTime};
+use pipeline::delivery::{
+    Arrivals, LATE_THRESHOLD, NodeEgressRoute, OriginOutlooks, OutletNextHop, WatermarkSnapshot,
+};
 use spool::SpoolReport;
 
 use super::NodeMonitor;
 use crate::next_hop::NextHopKind;
 use crate::silence::LocalOutages;
+use crate::site_backlog::{BacklogEvidence, SiteBacklogView};
 use crate::sites::{ReplayActivity, SavedSiteHistory, SiteMonitor, WatermarkView, WriterEvidence};
 use crate::{NodeKind, SpoolForecastView, health};
 
@@ -37,6 +40,36 @@ impl NodeMonitor {
         let mut state = self.lock_state();
         state.sites.update(&snapshot, arrivals, &outages, replays, now);
         state.is_drain_announced = is_drain_announced;
+    }
+
+    /// The metrics of each origin that have yet to pass `outlet`, for its next watermark.
+    pub fn outlooks(&self, outlet: &NodeEgressRoute) -> OriginOutlooks {
+        let now = self.0.clock.read();
+        let watermarks = &self.watermark_snapshot(now);
+
+        let state = self.lock_state();
+        let Some(spool) = &state.latest_report else {
+            return OriginOutlooks::new();
+        };
+        BacklogEvidence { watermarks, spool, forecast: &state.forecast, now: now.wall }.outlooks(&[outlet])
+    }
+
+    /// The backlog of each site for which this node has the whole figure.
+    pub(super) fn site_backlogs(
+        &self,
+        watermarks: &WatermarkSnapshot,
+        spool: &SpoolReport,
+        now: WallTime,
+    ) -> Vec<SiteBacklogView> {
+        let modes = self.0.delivery.acks().modes;
+        let mut outlets: Vec<_> = watermarks.plan.outlets.iter().collect();
+        outlets.retain(|outlet| match &outlet.destination {
+            OutletNextHop::Database(database) => !self.is_copy(database),
+            OutletNextHop::Node | OutletNextHop::Broker { .. } => true,
+        });
+
+        let forecast = &self.lock_state().forecast;
+        BacklogEvidence { watermarks, spool, forecast, now }.site_backlogs(&outlets, &modes)
     }
 
     pub(super) fn watermark_snapshot(&self, now: ClockReading) -> WatermarkSnapshot {

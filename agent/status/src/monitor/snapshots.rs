@@ -131,6 +131,7 @@ impl NodeMonitor {
         snapshot.unverified = UnverifiedRange::sort_and_dedup(evicted_ranges.chain(snapshot.unverified));
 
         let watermarks = self.rate_sites(&snapshot, &spool, now);
+        let site_backlogs = self.site_backlogs(&snapshot, &spool, now.wall);
         let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
 
         Ok(NodeStatus {
@@ -150,6 +151,7 @@ impl NodeMonitor {
             outages: OutageView::attribute_losses(outages, &losses),
             losses,
             watermarks,
+            site_backlogs,
             estimates,
             unverified: snapshot.unverified,
             duplicate_agents: snapshot.duplicate_agents,

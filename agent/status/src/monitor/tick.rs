@@ -1,13 +1,12 @@
 //! The monitor's periodic work: updates the forecasts and the history, logs losses and problems, and records outages.
 
-use std::collections::HashMap;
-
 use forwarder::{ClockReading, WallTime};
 use line::InputKind;
 use pipeline::ingest::DEFAULT_QUEUE;
 use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolReport};
 
 use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
+use crate::forecast::LinkProgress;
 use crate::outages::OutageTracker;
 use crate::{MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, losses};
 
@@ -77,7 +76,7 @@ impl NodeMonitor {
             .publish_backlog(report.sender_backlog(now.wall), now.wall);
         self.tick_links(&report, now.wall);
         self.update_forecast_and_history(&report, now);
-        self.update_outlooks(&report, now.wall);
+        self.lock_state().latest_report = Some(report.clone());
 
         let is_last = tick == MonitorTickKind::BeforeShutdown;
         for loss in self
@@ -93,17 +92,6 @@ impl NodeMonitor {
             return Ok(());
         }
         self.track_and_persist_outages(&report, now).await
-    }
-
-    fn update_outlooks(&self, report: &SpoolReport, now: WallTime) {
-        let mut outlooks = self.lock_state().forecast.capacity.outlooks(report, now);
-        if self.is_draining() {
-            for outlook in outlooks.values_mut() {
-                outlook.full_seconds = None;
-                outlook.metrics_per_minute = 0;
-            }
-        }
-        self.lock_state().outlooks = outlooks;
     }
 
     fn tick_links(&self, report: &SpoolReport, now: WallTime) {
@@ -127,32 +115,25 @@ impl NodeMonitor {
     /// Updates the forecasts and the history, and records which inputs received metrics.
     fn update_forecast_and_history(&self, report: &SpoolReport, now: ClockReading) {
         let MonitoredComponents { node, links, .. } = &*self.components();
-        let confirmed_by_link = links
+        let progress: Vec<_> = links
             .iter()
-            .map(|link| (link.watch.name(), link.watch.status().confirmed_lines));
+            .map(|link| LinkProgress::from_watch(&link.watch))
+            .collect();
         let mut accepted_by_input = self.0.intake.metrics().accepted_by_input();
         let mut sent_lines = report.links.iter().map(|link| link.delivered.lines).sum();
 
         // A consumer's metrics bypass its spool.
         if node.kind == NodeKind::Consumer {
-            let lines: u64 = confirmed_by_link.clone().map(|(_, lines)| lines).sum();
+            let lines: u64 = progress.iter().map(|link| link.confirmed_lines).sum();
             accepted_by_input[InputKind::Queue as usize] += lines;
             sent_lines = lines.cast_signed();
         }
 
-        let mut paced_rates = HashMap::new();
-        for link in links {
-            if let Some(rate) = link.watch.catch_up_pacer().status().extra_rate {
-                paced_rates.insert(link.watch.name().to_owned(), rate);
-            }
-        }
-
         let is_draining = self.is_draining();
         let mut state = self.lock_state();
-        state.forecast.paced_rates = paced_rates;
         state.forecast.is_draining = is_draining;
         state.inputs.record_counters(accepted_by_input, now.steady());
-        state.forecast.update(report, confirmed_by_link, now);
+        state.forecast.update(report, &progress, now);
         state
             .history
             .record_sample(report, report.accepted.lines, sent_lines, now.steady());

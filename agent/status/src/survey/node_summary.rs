@@ -113,7 +113,14 @@ impl SurveyedNodeStats {
         let topology = status.topology.as_ref();
         let backlog_metrics = match status.kind {
             NodeKind::Consumer => None,
-            _ => Some(status.spool.backlog_lines()),
+            _ => Some(
+                status
+                    .spool
+                    .links
+                    .iter()
+                    .map(|link| link.queued_new_lines().cast_signed())
+                    .sum(),
+            ),
         };
 
         Self {
@@ -222,7 +229,7 @@ impl MeshLinkSummary {
             // A link that sends from the spool has a backlog entry there, even if empty. One that pulls has none.
             fetches: backlog.is_none(),
             metrics_per_second: link.confirmed_per_second,
-            waiting_metrics: backlog.map(|report| report.backlog.lines),
+            waiting_metrics: backlog.map(|report| report.waiting_lines().cast_signed()),
             drain_seconds: link.drain_seconds,
         }
     }

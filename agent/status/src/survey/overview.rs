@@ -37,6 +37,7 @@ use crate::problems::{
     Component, DeliveryGraph, ProblemKind, ProblemSubject, Severity, StatusProblem, attribute,
     group_late_sites,
 };
+use crate::site_backlog::SiteBacklog;
 use crate::{NodeKind, as_word};
 
 /// The maximum number of nodes named in one message.
@@ -141,7 +142,9 @@ pub struct MeshNodeView {
     /// The node's watermark in each database, earliest first.
     #[serde(rename = "complete")]
     pub watermarks: Vec<DatabaseWatermark>,
-    /// Its backlog and rates.
+    /// The metrics that it has accepted and that are not yet in the database. `None` if that is unknown.
+    pub backlog: Option<SiteBacklog>,
+    /// Its spool and rates.
     #[serde(flatten)]
     pub stats: SurveyedNodeStats,
     /// The presumed backlog and remaining time of an agent that is cut off.
@@ -407,6 +410,7 @@ impl MeshNodeView {
             level: HealthLevel::Unknown,
             condition: NodeCondition::Unknown,
             state: MeshNodeState::Rated(HealthLevel::Unknown),
+            backlog: None,
             estimate: None,
             impact: Impact::default(),
             has_responded: false,

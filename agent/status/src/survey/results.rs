@@ -16,6 +16,7 @@ use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::NodeStatus;
 use crate::estimates::SpoolEstimate;
 use crate::health::PeerHealthReport;
+use crate::site_backlog::SiteBacklogView;
 use crate::sites::WatermarkView;
 
 /// Each broker query uses one connection at a time.
@@ -44,6 +45,8 @@ pub(super) struct SurveyedNode {
     pub(super) reported_lost_seconds: Option<u64>,
     /// The estimate of its next hop, if it is cut off.
     pub(super) estimate: Option<SpoolEstimate>,
+    /// Its backlog, as it and its writers see it.
+    pub(super) backlogs: Vec<SiteBacklogView>,
     /// When a survey last got no response.
     pub(super) last_failure_at: Option<WallTime>,
     /// When the node failed. Only known if a survey got a response shortly before.
@@ -87,6 +90,7 @@ impl SurveyedNode {
             lost_since: None,
             reported_lost_seconds: None,
             estimate: None,
+            backlogs: Vec::new(),
             last_failure_at: None,
             failed_at: None,
             watermarks,
@@ -236,6 +240,7 @@ fn record_node_response(
 
     if let Ok(status) = response {
         record_writer_watermarks(nodes, name, status);
+        record_site_backlogs(nodes, name, status);
         record_peer_reports(nodes, name, status);
         record_absent_nodes(nodes, status);
     }
@@ -297,6 +302,24 @@ fn record_writer_watermarks(nodes: &mut HashMap<&str, SurveyedNode>, writer_name
             (watermark.origin.clone(), watermark.database.clone()),
             WatermarkView { until_ms, waits_for, blocked_at, ..watermark.clone() },
         );
+    }
+}
+
+/// Records the backlogs in the `status` of `reporter`: its own, and those of the sites whose metrics it writes.
+fn record_site_backlogs(nodes: &mut HashMap<&str, SurveyedNode>, reporter: &str, status: &NodeStatus) {
+    for view in &status.site_backlogs {
+        let is_entitled = match &view.database {
+            None => view.origin == reporter,
+            Some(database) => {
+                let key = (view.origin.clone(), database.clone());
+                nodes
+                    .get(reporter)
+                    .is_some_and(|writer| writer.watermarks.contains_key(&key))
+            }
+        };
+        if is_entitled && let Some(site) = nodes.get_mut(view.origin.as_str()) {
+            site.backlogs.push(view.clone());
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use topology::model::InboundFeed;
 
 use super::FEED_LAG_THRESHOLD;
 use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
-use super::outlook::{BacklogOutlook, DatedOutlook};
+use super::outlook::DatedOutlook;
 use super::unverified::FeedUnverifiedRanges;
 
 /// The longest `every` plus the longest `wait` of an aggregate.
@@ -70,23 +70,12 @@ pub(super) struct FeedWatermarkCheckpoint {
     /// The sender's latest outlook.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) outlook: Option<DatedOutlook>,
+    /// The latest outlook of each site behind the sender.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) relayed_outlooks: BTreeMap<String, DatedOutlook>,
 }
 
 impl FeedWatermarkCheckpoint {
-    /// Records the `outlook` in a watermark that was sent at `sent_at` on this node's clock. An agent that has just
-    /// restarted has not measured its rates yet, so its previous outlook remains the best guess.
-    pub(super) fn record_outlook(
-        &mut self,
-        outlook: Option<BacklogOutlook>,
-        sent_at: WallTime,
-        now: WallTime,
-    ) {
-        let previous_outlook = self.outlook.map(|previous| previous.outlook);
-        if let Some(outlook) = outlook.or(previous_outlook) {
-            self.outlook = Some(DatedOutlook { reported_ms: sent_at, outlook }.or_later(self.outlook, now));
-        }
-    }
-
     /// Discards the watermarks of all origins that are not in `sites`.
     pub(super) fn retain_origins(&mut self, sites: &BTreeSet<String>) {
         self.watermarks.retain(|origin, _| sites.contains(origin));
@@ -140,6 +129,10 @@ impl FeedWatermarkState {
         if loses_competitor && let Some(sent_at) = self.checkpoint.latest_sent_at {
             self.mark_records_unavailable(sent_at + FEED_LAG_THRESHOLD);
         }
+
+        self.checkpoint
+            .relayed_outlooks
+            .retain(|origin, _| new_config.origins.binary_search(origin).is_ok());
         self.checkpoint
     }
 
@@ -181,6 +174,29 @@ impl FeedWatermarkState {
     /// The effective watermark of `origin`, if it is known.
     pub(super) fn effective_watermark(&self, origin: &str) -> Option<WallTime> {
         self.checkpoint.watermarks.get(origin).copied()
+    }
+
+    /// Records the `outlook` of `origin`, unless a later one is known.
+    pub(super) fn record_outlook(&mut self, origin: &String, outlook: DatedOutlook, now: WallTime) {
+        let checkpoint = &mut self.checkpoint;
+        if *origin == self.config.sender {
+            checkpoint.outlook = Some(outlook.or_later(checkpoint.outlook, now));
+        } else if self.config.origins.binary_search(origin).is_ok() {
+            let previous = checkpoint.relayed_outlooks.get(origin).copied();
+            checkpoint
+                .relayed_outlooks
+                .insert(origin.clone(), outlook.or_later(previous, now));
+        }
+    }
+
+    /// The latest outlook of each origin that has one.
+    pub(super) fn outlooks(&self) -> impl Iterator<Item = (&String, &DatedOutlook)> {
+        let sender_outlook = self
+            .checkpoint
+            .outlook
+            .as_ref()
+            .map(|outlook| (&self.config.sender, outlook));
+        self.checkpoint.relayed_outlooks.iter().chain(sender_outlook)
     }
 
     /// Processes a `watermark` from the feed's sender.
@@ -225,8 +241,11 @@ impl FeedWatermarkState {
     /// Merges a `checkpoint` from a competing consumer, or one that this node saved earlier.
     pub(super) fn merge_checkpoint(&mut self, checkpoint: FeedWatermarkCheckpoint, now: WallTime) {
         self.checkpoint.unverified.merge(checkpoint.unverified);
-        if let Some(outlook) = checkpoint.outlook {
-            self.checkpoint.outlook = Some(outlook.or_later(self.checkpoint.outlook, now));
+        let sender_outlook = checkpoint
+            .outlook
+            .map(|outlook| (self.config.sender.clone(), outlook));
+        for (origin, outlook) in checkpoint.relayed_outlooks.into_iter().chain(sender_outlook) {
+            self.record_outlook(&origin, outlook, now);
         }
 
         // A competitor with a later watermark has received a later claim.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
 use super::unverified::UnverifiedRange;
-use super::{AgentDowntime, BacklogOutlook};
+use super::{AgentDowntime, BacklogOutlook, OriginOutlooks};
 use crate::delivery::replay::message::ReportedReplayProgress;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
@@ -20,6 +20,8 @@ const MAX_TIMESTAMP_BYTES_PER_MESSAGE: usize = 3000;
 const TIMESTAMP_ENTRY_BYTES: usize = 18;
 /// The JSON size of one set-aside entry, excluding the names.
 const SET_ASIDE_ENTRY_BYTES: usize = 40;
+/// The JSON size of one relayed outlook, excluding the origin name.
+const OUTLOOK_ENTRY_BYTES: usize = 140;
 /// Bounds the memory per watermark. That many parts hold thousands of origins.
 const MAX_SPANS: usize = 256;
 
@@ -146,9 +148,12 @@ pub struct WatermarkMessage {
     /// The progress of requested replays. `None` if the backlog accepts no requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replays: Option<Vec<ReportedReplayProgress>>,
-    /// `None` in the sender's first minute.
+    /// The outlook for the metrics that `relayed_outlooks` leaves out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) outlook: Option<BacklogOutlook>,
+    /// The outlooks of the sites behind the sender, including their share of its backlog.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) relayed_outlooks: OriginOutlooks,
     /// The sender's clock offset from each reader whose clock is ahead of it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) reader_offsets_ms: BTreeMap<String, ClockOffset>,
@@ -168,11 +173,22 @@ impl WatermarkMessage {
         serde_json::from_slice(json).ok()
     }
 
+    /// Removes the outlooks of the sender, and of the origins for which the message has a watermark.
+    pub(super) fn take_outlooks(&mut self) -> OriginOutlooks {
+        let mut outlooks = std::mem::take(&mut self.relayed_outlooks);
+        outlooks.retain(|origin, _| self.claim.times.contains_key(origin));
+        if let Some(outlook) = self.outlook.take() {
+            outlooks.insert(self.sender.clone(), outlook);
+        }
+        outlooks
+    }
+
     /// Serializes the watermark, with its times split across as many messages as necessary.
     pub(super) fn encode(mut self) -> WatermarkMessages {
         let mut parts = BTreeMap::<usize, OriginWatermarks>::new();
         let mut delays = std::mem::take(&mut self.claim.set_aside);
         let mut aggregation_seconds = std::mem::take(&mut self.claim.aggregation_seconds);
+        let mut outlooks = std::mem::take(&mut self.relayed_outlooks);
         let mut total_bytes = 0;
         for (origin, time) in std::mem::take(&mut self.claim.times) {
             total_bytes += origin.len() + TIMESTAMP_ENTRY_BYTES;
@@ -181,6 +197,9 @@ impl WatermarkMessage {
             }
             if aggregation_seconds.contains_key(&origin) {
                 total_bytes += origin.len() + TIMESTAMP_ENTRY_BYTES;
+            }
+            if outlooks.contains_key(&origin) {
+                total_bytes += origin.len() + OUTLOOK_ENTRY_BYTES;
             }
             let part_index = total_bytes / MAX_TIMESTAMP_BYTES_PER_MESSAGE;
             parts.entry(part_index).or_default().insert(origin, time);
@@ -202,6 +221,10 @@ impl WatermarkMessage {
                 .keys()
                 .filter_map(|origin| aggregation_seconds.remove_entry(origin))
                 .collect();
+            self.relayed_outlooks = part
+                .keys()
+                .filter_map(|origin| outlooks.remove_entry(origin))
+                .collect();
             self.claim.times = part;
             if let Ok(json) = self.serialize_within_limit() {
                 messages.push(Bytes::from(json));
@@ -221,6 +244,7 @@ impl WatermarkMessage {
         self.slow_origins_ms.clear();
         self.downtimes.clear();
         self.outlook = None;
+        self.relayed_outlooks.clear();
         serde_json::to_vec(self)
     }
 }

@@ -1,31 +1,96 @@
-//! How long an agent could buffer its metrics, as it tells its next hops.
+//! How many metrics of a site are waiting, and how long it could buffer them, as each agent tells its next hops.
 //!
 //! The outlook travels with the watermark, because a feed's checkpoint already survives a restart and is shared among
-//! competing consumers. `status::estimates` counts down from it while the sender is silent.
+//! competing consumers. It counts only what its sender has not sent. Whatever was sent earlier is ahead of it in the
+//! broker's queue, and so has been processed when the outlook takes effect.
+//!
+//! Whatever the site has accepted since it was last heard is still on its way, whether it waits at the site or at a
+//! broker. One rule therefore covers every outage: add the site's rate for the time of the silence.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use forwarder::WallTime;
 use serde::{Deserialize, Serialize};
 
-/// A backlog's prospects if the agent were cut off now.
+use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
+
+/// Even a site that sends continuously can be silent for this long, for example during a slow commit.
+const MIN_PATIENCE: Duration = Duration::from_secs(5);
+/// The usual gap shrinks by one second in this many seconds.
+const GAP_DECAY: u32 = 20;
+
+/// Outlooks by origin.
+pub type OriginOutlooks = BTreeMap<String, BacklogOutlook>;
+
+/// The backlog of one site, and its prospects if it were cut off now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BacklogOutlook {
-    /// The time until the backlog or the spool reaches a limit. `None` if no metrics are arriving.
+    /// The time until the backlog or the spool reaches a limit. `None` if no metrics are arriving, or `is_warming_up`.
     pub full_seconds: Option<u64>,
-    /// The number of metrics that are in the backlog now.
+    /// The number of metrics that are in the backlog now, without replays.
     pub waiting_metrics: u64,
+    /// The age of the oldest of them.
+    pub oldest_seconds: u64,
     /// The rate at which the backlog would grow.
     pub metrics_per_minute: u64,
+    /// Whether the agent has measured that rate for less than a minute.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_warming_up: bool,
+    /// Whether the backlog is extrapolated, because the site has not been heard.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_estimated: bool,
 }
 
 /// An outlook that a sender has reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatedOutlook {
+pub(super) struct DatedOutlook {
     /// When it was sent, on this node's clock.
-    pub reported_ms: WallTime,
+    pub(super) reported_ms: WallTime,
     /// What the sender reported.
     #[serde(flatten)]
-    pub outlook: BacklogOutlook,
+    pub(super) outlook: BacklogOutlook,
+}
+
+/// Up to when a site has been heard without a break. The times are on this node's clock.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct SiteContact {
+    heard_until: WallTime,
+    /// The longest recent interval between two signs of life. It is long if the site sends in bursts, and competing
+    /// consumers get some of its outlooks.
+    usual_gap: Duration,
+}
+
+impl BacklogOutlook {
+    /// Extrapolates the outlook over a `silence`.
+    fn after(self, silence: Duration, report_age: Duration) -> Self {
+        // A full backlog stops growing.
+        let growth_time = silence.min(Duration::from_secs(self.full_seconds.unwrap_or(u64::MAX)));
+        let new_metrics =
+            u128::from(self.metrics_per_minute).saturating_mul(growth_time.as_millis()) / 60_000;
+        let waiting_metrics = self
+            .waiting_metrics
+            .saturating_add(new_metrics.try_into().unwrap_or(u64::MAX));
+
+        let oldest_seconds = if waiting_metrics == 0 {
+            0
+        } else if self.oldest_seconds == 0 {
+            silence.as_secs()
+        } else {
+            self.oldest_seconds.saturating_add(report_age.as_secs())
+        };
+
+        Self {
+            full_seconds: self
+                .full_seconds
+                .map(|seconds| seconds.saturating_sub(silence.as_secs())),
+            waiting_metrics,
+            oldest_seconds,
+            is_estimated: true,
+            ..self
+        }
+    }
 }
 
 impl DatedOutlook {
@@ -33,9 +98,139 @@ impl DatedOutlook {
     pub(super) fn or_later(mut self, previous: Option<Self>, now: WallTime) -> Self {
         // Cap the times at `now`, so that a clock that was ahead cannot block later outlooks.
         self.reported_ms = self.reported_ms.min(now);
-        match previous {
-            Some(previous) if previous.reported_ms.min(now) > self.reported_ms => previous,
-            _ => self,
+        let Some(previous) = previous else { return self };
+        if previous.reported_ms.min(now) > self.reported_ms {
+            return previous;
         }
+
+        // After a restart of the agent, its earlier rate is the best guess.
+        if self.outlook.is_warming_up && !previous.outlook.is_warming_up {
+            self.outlook.metrics_per_minute = previous.outlook.metrics_per_minute;
+            self.outlook.full_seconds = previous.outlook.full_seconds;
+            self.outlook.is_warming_up = false;
+        }
+        self
+    }
+
+    /// The outlook at `now`: as reported while the site is heard, and otherwise extrapolated.
+    pub(super) fn at(self, now: WallTime, contact: SiteContact) -> BacklogOutlook {
+        let report_age = now.since(self.reported_ms);
+        if self.outlook.is_estimated {
+            return self.outlook.after(report_age, report_age);
+        }
+
+        // The site's messages may be arriving over another link, so they do not vouch for an old report.
+        let heard_until = contact
+            .heard_until
+            .clamp(self.reported_ms, self.reported_ms + LATE_THRESHOLD);
+        let silence = now.since(heard_until);
+        if silence < contact.patience() {
+            self.outlook
+        } else {
+            self.outlook.after(silence, report_age)
+        }
+    }
+}
+
+impl SiteContact {
+    /// Records an outlook that was sent at `sent_at`.
+    pub(super) fn on_report(&mut self, sent_at: WallTime, now: WallTime) {
+        // This node's clock may have been set back.
+        self.heard_until = self.heard_until.min(now);
+
+        let gap = sent_at.min(now).since(self.heard_until);
+        self.heard_until = self.heard_until + gap;
+        if gap < FEED_LAG_THRESHOLD {
+            self.usual_gap = gap.max(self.usual_gap.saturating_sub(gap / GAP_DECAY));
+        }
+    }
+
+    /// Records that this node has processed a batch that the site accepted at `accepted_at`.
+    pub(super) fn on_batch(&mut self, accepted_at: WallTime, now: WallTime) {
+        // After a break, fresh metrics overtake the backlog, whose size only the next report can tell.
+        if accepted_at.since(self.heard_until) < self.patience() {
+            self.on_report(accepted_at, now);
+        }
+    }
+
+    /// A silence of this length is a break.
+    fn patience(self) -> Duration {
+        (2 * self.usual_gap).clamp(MIN_PATIENCE, FEED_LAG_THRESHOLD)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(second: i64) -> WallTime {
+        WallTime(1_800_000_000_000 + 1000 * second)
+    }
+
+    /// A site that accepts 100 metrics per second, and can buffer them for ten minutes.
+    fn report(second: i64, waiting_metrics: u64, oldest_seconds: u64) -> DatedOutlook {
+        let outlook = BacklogOutlook {
+            full_seconds: Some(600),
+            waiting_metrics,
+            oldest_seconds,
+            metrics_per_minute: 6000,
+            ..BacklogOutlook::default()
+        };
+        DatedOutlook { reported_ms: at(second), outlook }
+    }
+
+    /// A report at second 0, followed by a batch in each of these `seconds`.
+    fn contact_with_batches(seconds: impl IntoIterator<Item = i64>) -> SiteContact {
+        let mut contact = SiteContact::default();
+        contact.on_report(at(0), at(0));
+        for second in seconds {
+            contact.on_batch(at(second), at(second));
+        }
+        contact
+    }
+
+    fn figures(outlook: BacklogOutlook) -> (u64, u64, Option<u64>, bool) {
+        (outlook.waiting_metrics, outlook.oldest_seconds, outlook.full_seconds, outlook.is_estimated)
+    }
+
+    #[test]
+    fn the_backlog_grows_from_the_last_batch_until_it_is_full() {
+        let contact = contact_with_batches(1..=30);
+        let figures_at = |second| figures(report(0, 0, 0).at(at(second), contact));
+
+        assert_eq!(figures_at(34), (0, 0, Some(600), false));
+        assert_eq!(figures_at(40), (1000, 10, Some(590), true));
+        assert_eq!(figures_at(9030), (60_000, 9000, Some(0), true));
+    }
+
+    #[test]
+    fn an_earlier_backlog_keeps_its_age() {
+        let outlook = report(0, 5000, 50).at(at(20), contact_with_batches([]));
+        assert_eq!(figures(outlook), (7000, 70, Some(580), true));
+    }
+
+    #[test]
+    fn fresh_metrics_after_a_break_do_not_hide_the_backlog() {
+        let outlook = report(0, 0, 0).at(at(42), contact_with_batches(40..=42));
+        assert_eq!(outlook.waiting_metrics, 4200);
+    }
+
+    #[test]
+    fn a_site_that_is_seldom_heard_gets_more_time() {
+        let mut contact = contact_with_batches([]);
+        contact.on_report(at(20), at(20));
+        contact.on_report(at(30), at(30));
+
+        assert!(!report(30, 0, 0).at(at(60), contact).is_estimated);
+        assert!(report(30, 0, 0).at(at(75), contact).is_estimated);
+    }
+
+    #[test]
+    fn a_restarted_agent_reports_its_backlog_but_keeps_its_rate() {
+        let mut restarted = report(10, 77, 3);
+        restarted.outlook.metrics_per_minute = 0;
+        restarted.outlook.is_warming_up = true;
+
+        assert_eq!(restarted.or_later(Some(report(0, 0, 0)), at(10)), report(10, 77, 3));
     }
 }

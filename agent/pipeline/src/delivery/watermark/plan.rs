@@ -16,7 +16,7 @@ pub struct WatermarkPlan {
     /// The name of this node.
     pub node: String,
     /// Whether producers send to this node.
-    pub(crate) is_origin: bool,
+    pub is_origin: bool,
     /// Whether all metrics pass through the spool. A consumer stores only those that its database rejects.
     pub spools_all_metrics: bool,
     /// All nodes of the mesh.

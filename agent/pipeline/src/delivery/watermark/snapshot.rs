@@ -9,18 +9,18 @@ use topology::model::InboundFeed;
 
 use super::feed::FeedWatermarkState;
 use super::message::SetAsideDelay;
-use super::outlook::DatedOutlook;
+use super::outlook::OriginOutlooks;
 use super::skew::{ClockOffsets, cap_at_latest_claims};
 use super::{
-    AgentDowntime, NodeEgressRoute, OriginWatermarks, OutletNextHop, UnverifiedRange, WatermarkTracker,
-    WatermarkTrackerState,
+    AgentDowntime, NodeEgressRoute, OriginWatermarks, OutletNextHop, UnverifiedRange, WatermarkPlan,
+    WatermarkTracker, WatermarkTrackerState,
 };
 
 /// The watermarks of a node at one moment.
 #[derive(Debug, Default)]
 pub struct WatermarkSnapshot {
-    /// Whether the node keeps receiving metrics while its database is down.
-    pub spools_all_metrics: bool,
+    /// The node's feeds and outlets.
+    pub plan: Arc<WatermarkPlan>,
     /// Each origin in each of this node's databases, sorted by database.
     pub sites: Vec<SiteWatermark>,
     /// Sorted by sender.
@@ -74,8 +74,10 @@ pub struct FeedSnapshot {
     pub missing_messages: Option<u64>,
     /// A competing consumer that could not be queried, and its error.
     pub unreachable_competitor: Option<(String, String)>,
-    /// The sender's latest outlook.
-    pub outlook: Option<DatedOutlook>,
+    /// The metrics of each origin that have yet to arrive. Omits the origins that have never reported them.
+    pub outlooks: OriginOutlooks,
+    /// When the sender's latest outlook was sent, on this node's clock.
+    pub outlook_sent_at: Option<WallTime>,
 }
 
 impl WatermarkTracker {
@@ -88,7 +90,7 @@ impl WatermarkTracker {
         let mut feeds = Vec::new();
         let mut feeds_by_origin = HashMap::<_, Vec<_>>::new();
         for feed in state.feeds.values() {
-            let snapshot = Arc::new(state.snapshot_feed(feed));
+            let snapshot = Arc::new(state.snapshot_feed(feed, now));
             for origin in feed.origins() {
                 feeds_by_origin
                     .entry(origin)
@@ -130,7 +132,7 @@ impl WatermarkTracker {
         }
 
         WatermarkSnapshot {
-            spools_all_metrics: state.plan.spools_all_metrics,
+            plan: Arc::clone(&state.plan),
             sites,
             feeds,
             origin_clocks,
@@ -172,7 +174,7 @@ impl WatermarkTracker {
 }
 
 impl WatermarkTrackerState {
-    fn snapshot_feed(&self, feed: &FeedWatermarkState) -> FeedSnapshot {
+    fn snapshot_feed(&self, feed: &FeedWatermarkState, now: WallTime) -> FeedSnapshot {
         let checkpoint = &feed.checkpoint;
         let oldest_pending = checkpoint.pending.values().next();
         let unreachable_competitor = feed
@@ -180,6 +182,12 @@ impl WatermarkTrackerState {
             .competing_consumers
             .iter()
             .find_map(|competitor| self.reconciliation.query_errors.get_key_value(competitor));
+
+        let mut outlooks = OriginOutlooks::new();
+        for (origin, outlook) in feed.outlooks() {
+            let contact = self.contacts.get(origin).copied().unwrap_or_default();
+            outlooks.insert(origin.clone(), outlook.at(now, contact));
+        }
 
         FeedSnapshot {
             config: feed.config.clone(),
@@ -189,7 +197,8 @@ impl WatermarkTrackerState {
             missing_messages: oldest_pending
                 .map(|claim| claim.send_seqs.difference(&checkpoint.processed_seqs).count()),
             unreachable_competitor: unreachable_competitor.map(|(name, error)| (name.clone(), error.clone())),
-            outlook: checkpoint.outlook,
+            outlooks,
+            outlook_sent_at: checkpoint.outlook.map(|outlook| outlook.reported_ms),
         }
     }
 

@@ -11,7 +11,7 @@ use spool::{BacklogAcceptTimes, SeqRangeSet};
 use topology::Topology;
 
 use super::{
-    Arrivals, BacklogOutlook, ClockOffsets, OutletUpdate, OverdueMessages, ProcessedMessageQuery,
+    Arrivals, ClockOffsets, OriginOutlooks, OutletUpdate, OverdueMessages, ProcessedMessageQuery,
     WatermarkMessage, WatermarkPlan, WatermarkSnapshot, WatermarkTracker,
 };
 use crate::delivery::replay::message::ReportedReplayProgress;
@@ -49,8 +49,8 @@ pub struct WatermarkTestNode {
     pub is_backlog_set_aside: bool,
     /// Whether the node announces a finished drain.
     pub is_drained: bool,
-    /// The outlook that it reports.
-    pub outlook: Option<BacklogOutlook>,
+    /// The outlooks that it reports.
+    pub outlooks: OriginOutlooks,
     /// The undelivered lines of a replay that it reports.
     pub replay_lines: Option<u64>,
     /// The clocks that it has measured.
@@ -110,7 +110,7 @@ impl WatermarkTestNode {
             sent_messages: Some((sent_seqs.clone(), 100 * sent_seqs.count())),
             is_provisional: false,
             is_drained: self.is_drained,
-            outlook: self.outlook,
+            outlooks: self.outlooks.clone(),
             replays: self.replay_lines.map(|_| vec![replay]),
         };
         tracker.advance_and_publish(outlet, update, &self.sender_clocks, now);

@@ -28,6 +28,15 @@ impl WatermarkTestNode {
     }
 }
 
+const LARGEST_OUTLOOK: BacklogOutlook = BacklogOutlook {
+    full_seconds: Some(999_999_999),
+    waiting_metrics: 999_999_999_999,
+    oldest_seconds: 9_999_999,
+    metrics_per_minute: 999_999_999,
+    is_warming_up: false,
+    is_estimated: true,
+};
+
 #[test]
 fn the_watermark_is_the_minimum_of_all_routes_and_unknown_while_one_is_silent() {
     let [mut us, mut h1, mut h2, mut eu] =
@@ -116,6 +125,7 @@ fn many_origins_need_several_watermarks() {
     let watermarks = WatermarkMessage {
         is_drained: false,
         outlook: None,
+        relayed_outlooks: times.keys().map(|origin| (origin.clone(), LARGEST_OUTLOOK)).collect(),
         downtimes: vec![AgentDowntime { node: name.clone(), first_ms: now, last_ms: now }; 4],
         reader_offsets_ms: BTreeMap::new(),
         slow_origins_ms: BTreeMap::new(),
@@ -589,8 +599,12 @@ fn the_last_outlook_reaches_competitors_and_survives_restarts() {
         full_seconds: Some(900),
         waiting_metrics: 1,
         metrics_per_minute: 60,
+        ..BacklogOutlook::default()
     };
-    us.outlook = Some(outlook);
+    us.outlooks.insert("us".to_owned(), outlook);
+    restarted_us
+        .outlooks
+        .insert("us".to_owned(), BacklogOutlook { is_warming_up: true, ..BacklogOutlook::default() });
 
     relay(&mut us, &mut c1, 10..100);
     relay(&mut restarted_us, &mut c1, 100..110);
@@ -600,5 +614,6 @@ fn the_last_outlook_reaches_competitors_and_survives_restarts() {
         .restore(c2.watermark_tracker.state_to_save(), at_second(300));
 
     let feeds = restarted_c2.snapshot(at_second(400)).feeds;
-    assert_eq!(feeds[0].outlook, Some(DatedOutlook { reported_ms: at_second(100), outlook }));
+    let outlook = feeds[0].outlooks["us"];
+    assert_eq!((outlook.waiting_metrics, outlook.full_seconds), (300, Some(600)));
 }

@@ -150,7 +150,7 @@ fn describe_overview(overview: &MeshOverview) -> BTreeSet<String> {
         lines.insert(format!("{} {}", entry.problem.severity, entry.problem.subject));
     }
     for node in &overview.nodes {
-        let backlog = (node.stats.waiting_metrics, &node.estimate);
+        let backlog = (node.backlog, &node.estimate);
         lines.insert(format!("{} is {} ({}), {backlog:?}", node.name, node.condition, node.level));
     }
     lines

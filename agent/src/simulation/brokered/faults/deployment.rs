@@ -1,6 +1,7 @@
 //! The deployment of `docs/reference-deployment.md` with running status monitors, and the faults that it can have.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use status::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use status::survey::overview::MeshOverview;
 use status::survey::results::SurveyResults;
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use topology::Topology;
 use topology::model::{Mesh, MeshRoster};
 
@@ -40,7 +41,7 @@ pub(super) const GRAPHITE: &str = "graphite:3000";
 pub(super) const SITES: [&str; 3] = [US, SA, DMZ];
 const CONSUMERS: [&str; 2] = [CONSUMER_1, CONSUMER_2];
 
-const TOPOLOGY: &str = "
+pub(super) const TOPOLOGY: &str = "
 mesh: acme
 self_metrics: false
 brokers:
@@ -54,9 +55,9 @@ consumers:
   consumer-2: { host: consumer-2, from: eu, graphite: ['graphite:3000'] }
 ";
 
-/// In each tick, every site accepts one batch and every node updates its watermarks.
+/// In each tick, every site accepts at least one batch and every node updates its watermarks.
 pub(super) const TICK: Duration = WATERMARK_UPDATE_INTERVAL;
-const LINES_PER_BATCH: usize = 10;
+pub(super) const LINES_PER_BATCH: usize = 10;
 const CLOCK_ERROR_MS: i64 = 10 * 60 * 1000;
 
 /// A fault, with the name of the component that has it.
@@ -98,6 +99,15 @@ pub(super) struct Observation {
     pub(super) other_meshes: BTreeMap<&'static str, MeshOverview>,
     /// `/status.json` of each node that responds on its own host.
     pub(super) statuses: BTreeMap<&'static str, NodeStatus>,
+    /// When each site accepted the batches that Graphite has never read, oldest first.
+    pub(super) unread_batches: BTreeMap<&'static str, Vec<Instant>>,
+}
+
+/// A batch that a site has accepted.
+struct AcceptedBatch {
+    site: &'static str,
+    first_line: usize,
+    accepted_at: Instant,
 }
 
 pub(super) struct ReferenceDeployment {
@@ -109,7 +119,9 @@ pub(super) struct ReferenceDeployment {
     nodes: BTreeMap<&'static str, SimulatedNode>,
     faults: Vec<Fault>,
     survey_histories: BTreeMap<&'static str, SurveyHistory>,
+    batches_per_tick: u32,
     accepted_lines: usize,
+    unread_batches: Vec<AcceptedBatch>,
     _dir: TempDir,
 }
 
@@ -127,6 +139,11 @@ fn to_response(status: &NodeStatus) -> NodeStatus {
 
 impl ReferenceDeployment {
     pub(super) async fn start() -> Self {
+        Self::start_with(TOPOLOGY, 1).await
+    }
+
+    /// Starts a variant of the deployment. Each site accepts `batches_per_tick` batches at regular intervals.
+    pub(super) async fn start_with(topology: &str, batches_per_tick: u32) -> Self {
         let dir = create_spool_dir();
         let broker = Arc::new(Mutex::new(SimulatedBroker::default()));
         broker.lock().behaviour.has_heartbeats = true;
@@ -156,14 +173,16 @@ impl ReferenceDeployment {
         }
 
         let mut deployment = Self {
-            topology: Topology::parse(TOPOLOGY).unwrap(),
+            topology: Topology::parse(topology).unwrap(),
             broker,
             hosts,
             clock_errors_ms,
             nodes: BTreeMap::new(),
             faults: Vec::new(),
             survey_histories: BTreeMap::new(),
+            batches_per_tick,
             accepted_lines: 0,
+            unread_batches: Vec::new(),
             _dir: dir,
         };
         deployment.start_missing_nodes().await;
@@ -262,12 +281,11 @@ impl ReferenceDeployment {
     }
 
     pub(super) async fn tick_unobserved(&mut self) {
-        let end = sleep(TICK);
-        for site in 0..SITES.len() {
-            self.accept_batch(site).await;
-        }
+        let start = Instant::now();
+        let batches_before_update = self.batches_per_tick.div_ceil(2);
+        self.accept_batches(start, 0..batches_before_update).await;
 
-        sleep(TICK / 2).await;
+        sleep_until(start + TICK / 2).await;
         self.query_competitor(CONSUMER_1, CONSUMER_2);
         self.query_competitor(CONSUMER_2, CONSUMER_1);
         for node in self.nodes.values_mut() {
@@ -276,7 +294,31 @@ impl ReferenceDeployment {
             }
         }
 
-        end.await;
+        self.accept_batches(start, batches_before_update..self.batches_per_tick)
+            .await;
+        sleep_until(start + TICK).await;
+
+        let mut batches = std::mem::take(&mut self.unread_batches);
+        batches.retain(|batch| !self.has_graphite_read(batch.first_line));
+        self.unread_batches = batches;
+    }
+
+    /// Has each site accept these `batches` of the tick that began at `start`.
+    async fn accept_batches(&mut self, start: Instant, batches: Range<u32>) {
+        for batch in batches {
+            sleep_until(start + TICK * batch / self.batches_per_tick).await;
+            for site in 0..SITES.len() {
+                self.accept_batch(site).await;
+            }
+        }
+    }
+
+    fn has_graphite_read(&self, line: usize) -> bool {
+        CONSUMERS.iter().any(|name| {
+            self.hosts[name]
+                .graphite
+                .with_ledger(|ledger| ledger.contains_line(line))
+        })
     }
 
     async fn accept_batch(&mut self, site: usize) {
@@ -293,6 +335,12 @@ impl ReferenceDeployment {
             ..RawBatch::default()
         };
         node.spool.write(batch.seal(0)).await.unwrap();
+
+        self.unread_batches.push(AcceptedBatch {
+            site: SITES[site],
+            first_line: self.accepted_lines,
+            accepted_at: Instant::now(),
+        });
         self.accepted_lines += LINES_PER_BATCH;
     }
 
@@ -369,6 +417,11 @@ impl ReferenceDeployment {
             .insert(CONSUMER_1, to_response(&monitor.read_status(ReadConsistency::Recent).await.unwrap()));
         let terminal = self.rate(CONSUMER_1, self.survey(CONSUMER_1, &roster, &responses));
 
+        let mut unread_batches = BTreeMap::from(SITES.map(|site| (site, Vec::new())));
+        for batch in &self.unread_batches {
+            unread_batches.entry(batch.site).or_default().push(batch.accepted_at);
+        }
+
         let mesh = meshes.remove(CONSUMER_1).unwrap();
         Observation {
             mesh,
@@ -376,6 +429,7 @@ impl ReferenceDeployment {
             terminal_without_history,
             other_meshes: meshes,
             statuses,
+            unread_batches,
         }
     }
 

@@ -18,6 +18,7 @@ use crate::problems::{
     CRITICAL_OUTAGE_THRESHOLD, Component, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity,
     StatusProblem, estimates, replace_backticks,
 };
+use crate::site_backlog::SiteBacklog;
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
 use crate::survey::node_summary::SurveyedNodeSummary;
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
@@ -73,6 +74,7 @@ pub(super) fn member_views_and_findings(
         };
 
         let node = &results.nodes[&*member.name];
+        view.backlog = SiteBacklog::combine(&node.backlogs);
         match &node.response {
             Ok(summary) => {
                 set_state_from_status(&mut view, summary);
@@ -126,9 +128,10 @@ fn assess_vantage(results: &SurveyResults<'_>) -> Vantage {
     }
 }
 
-/// Shows the estimate for an unresponsive node, unless its process is known to be down.
+/// Shows the estimates for an unresponsive node, unless its process is known to be down.
 fn apply_estimate(view: &mut MeshNodeView, node: &SurveyedNode, now: WallTime) -> Option<Finding> {
     if NodeCondition::from_state(view.state) == NodeCondition::Down {
+        view.backlog.take_if(|backlog| backlog.is_estimated());
         return None;
     }
 

@@ -1,0 +1,231 @@
+//! Computes the one backlog figure of each site: the metrics that it has accepted and that are not yet in the database,
+//! without replays. No I/O.
+//!
+//! Each node adds what waits in its own spool to the outlooks that its feeds report, and passes the sums on. The node
+//! that writes to the database has the whole figure. So does a site whose links have end-to-end acknowledgements.
+
+use std::collections::BTreeMap;
+
+use forwarder::WallTime;
+use pipeline::delivery::{BacklogOutlook, NodeEgressRoute, OriginOutlooks, OutletNextHop, WatermarkSnapshot};
+use serde::{Deserialize, Serialize};
+use spool::{LinkMode, SpoolLinkReport, SpoolReport};
+
+use crate::forecast::SpoolForecast;
+
+/// The metrics that a site has accepted and that are not yet in the database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteBacklog {
+    /// Their number.
+    pub metrics: u64,
+    /// The age of the oldest.
+    pub oldest_seconds: u64,
+    /// The rate at which the site accepts metrics.
+    pub metrics_per_second: f64,
+    /// How the figures were obtained.
+    pub source: BacklogSource,
+}
+
+/// How a backlog figure was obtained.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum BacklogSource {
+    /// The site is heard, and has counted its backlog.
+    Measured,
+    /// The figures are extrapolated from the site's last report.
+    #[default]
+    #[serde(other)]
+    Estimated,
+}
+
+/// The backlog of one site, in `/status.json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SiteBacklogView {
+    /// The site.
+    pub origin: String,
+    /// The database that the node writes to. `None` for the node's own figure, which covers all databases.
+    pub database: Option<String>,
+    /// The figures.
+    #[serde(flatten)]
+    pub backlog: SiteBacklog,
+}
+
+/// What a node knows about the metrics that are on their way through it.
+pub(crate) struct BacklogEvidence<'a> {
+    pub(crate) watermarks: &'a WatermarkSnapshot,
+    pub(crate) spool: &'a SpoolReport,
+    pub(crate) forecast: &'a SpoolForecast,
+    pub(crate) now: WallTime,
+}
+
+impl SiteBacklog {
+    /// Chooses the figure for a site from the `views` of several nodes. The dashboards apply the same rule.
+    pub fn combine<'a>(views: impl IntoIterator<Item = &'a SiteBacklogView>) -> Option<Self> {
+        // A consumer that is cut off estimates a backlog which the competing consumers have written.
+        let rank = |backlog: &Self| (!backlog.is_estimated(), backlog.metrics);
+
+        let mut by_database = BTreeMap::new();
+        for view in views {
+            let Some(database) = &view.database else {
+                return Some(view.backlog);
+            };
+            let best = by_database.entry(database).or_insert(view.backlog);
+            *best = std::cmp::max_by_key(*best, view.backlog, rank);
+        }
+        by_database.into_values().max_by_key(|backlog| backlog.metrics)
+    }
+
+    /// Whether the figures are extrapolated.
+    pub fn is_estimated(&self) -> bool {
+        self.source == BacklogSource::Estimated
+    }
+
+    fn from_outlook(outlook: BacklogOutlook) -> Self {
+        Self {
+            metrics: outlook.waiting_metrics,
+            oldest_seconds: outlook.oldest_seconds,
+            metrics_per_second: outlook.metrics_per_minute as f64 / 60.0,
+            source: if outlook.is_estimated {
+                BacklogSource::Estimated
+            } else {
+                BacklogSource::Measured
+            },
+        }
+    }
+}
+
+impl BacklogEvidence<'_> {
+    /// The backlogs for which this node has the whole figure. `outlets` must omit the best-effort copies.
+    pub(crate) fn site_backlogs(
+        &self,
+        outlets: &[&NodeEgressRoute],
+        modes: &BTreeMap<String, LinkMode>,
+    ) -> Vec<SiteBacklogView> {
+        let mut outlets_by_database = BTreeMap::<_, Vec<_>>::new();
+        for &outlet in outlets {
+            if let OutletNextHop::Database(database) = &outlet.destination {
+                outlets_by_database.entry(database).or_default().push(outlet);
+            }
+        }
+
+        let mut views = Vec::from_iter(self.own_backlog(outlets, modes));
+        for (database, outlets) in outlets_by_database {
+            for (origin, outlook) in self.outlooks(&outlets) {
+                let backlog = SiteBacklog::from_outlook(outlook);
+                views.push(SiteBacklogView { origin, database: Some(database.clone()), backlog });
+            }
+        }
+        views
+    }
+
+    /// The metrics of each origin that have yet to pass `outlets`, which lead to the same place.
+    pub(crate) fn outlooks(&self, outlets: &[&NodeEgressRoute]) -> OriginOutlooks {
+        let links: Vec<_> = outlets.iter().filter_map(|outlet| self.link(outlet)).collect();
+        let mut outlooks = self.inbound_outlooks(outlets);
+
+        // What is left of the local backlog after the shares of the other origins belongs to this node.
+        let mut own_outlook = self.local_outlook(&links);
+        for (origin, outlook) in &mut outlooks {
+            let counts = links
+                .iter()
+                .filter_map(|link| link.queued_lines_by_origin.get(origin));
+            let queued_lines = counts.map(|lines| lines.max(&0).unsigned_abs()).sum();
+            outlook.waiting_metrics = outlook.waiting_metrics.saturating_add(queued_lines);
+            if queued_lines > 0 {
+                outlook.oldest_seconds = outlook.oldest_seconds.max(own_outlook.oldest_seconds);
+            }
+
+            own_outlook.waiting_metrics = own_outlook.waiting_metrics.saturating_sub(queued_lines);
+            own_outlook.metrics_per_minute = own_outlook
+                .metrics_per_minute
+                .saturating_sub(outlook.metrics_per_minute);
+
+            // If this node is cut off, the site's metrics pile up here.
+            if !outlook.is_estimated {
+                outlook.full_seconds = own_outlook.full_seconds;
+            }
+        }
+
+        if own_outlook.waiting_metrics == 0 {
+            own_outlook.oldest_seconds = 0;
+        }
+        if self.watermarks.plan.is_origin && !links.is_empty() {
+            outlooks.insert(self.watermarks.plan.node.clone(), own_outlook);
+        }
+        outlooks
+    }
+
+    /// The metrics of each origin that have yet to reach this node.
+    fn inbound_outlooks(&self, outlets: &[&NodeEgressRoute]) -> OriginOutlooks {
+        let mut outlooks = OriginOutlooks::new();
+        for feed in &self.watermarks.feeds {
+            if !outlets.iter().any(|outlet| outlet.queue == feed.config.queue) {
+                continue;
+            }
+
+            // Each hub in a failover list reports the same backlog of a site, so a sum would count it twice.
+            for (origin, &outlook) in &feed.outlooks {
+                let largest = outlooks.entry(origin.clone()).or_insert(outlook);
+                if outlook.waiting_metrics > largest.waiting_metrics {
+                    *largest = outlook;
+                }
+            }
+        }
+
+        outlooks.remove(&self.watermarks.plan.node);
+        outlooks
+    }
+
+    /// The joint outlook of `links`, such as the shards of a ring.
+    fn local_outlook(&self, links: &[&SpoolLinkReport]) -> BacklogOutlook {
+        let mut total = BacklogOutlook::default();
+        for link in links {
+            let outlook = self.forecast.outlook(self.spool, link, self.now);
+            total = BacklogOutlook {
+                full_seconds: total.full_seconds.into_iter().chain(outlook.full_seconds).min(),
+                waiting_metrics: total.waiting_metrics + outlook.waiting_metrics,
+                oldest_seconds: total.oldest_seconds.max(outlook.oldest_seconds),
+                metrics_per_minute: total.metrics_per_minute + outlook.metrics_per_minute,
+                ..outlook
+            };
+        }
+        total
+    }
+
+    /// The figure of a site that relays nothing, and keeps each metric until it is in a database.
+    fn own_backlog(
+        &self,
+        outlets: &[&NodeEgressRoute],
+        modes: &BTreeMap<String, LinkMode>,
+    ) -> Option<SiteBacklogView> {
+        let has_acks = |outlet: &&NodeEgressRoute| modes.get(&outlet.name) == Some(&LinkMode::EndToEnd);
+        let is_direct = |outlet: &&NodeEgressRoute| matches!(outlet.destination, OutletNextHop::Database(_));
+        let knows_whole_backlog = self.watermarks.feeds.is_empty()
+            && outlets.iter().any(has_acks)
+            && outlets.iter().all(|outlet| has_acks(outlet) || is_direct(outlet));
+        if !knows_whole_backlog {
+            return None;
+        }
+
+        let links = outlets.iter().filter_map(|outlet| self.link(outlet));
+        let link = links.max_by_key(|link| link.waiting_lines())?;
+        let outlook = BacklogOutlook {
+            waiting_metrics: link.waiting_lines(),
+            oldest_seconds: link.waiting_since_ms.map_or(0, |time| self.now.since(time).as_secs()),
+            ..self.forecast.outlook(self.spool, link, self.now)
+        };
+
+        Some(SiteBacklogView {
+            origin: self.watermarks.plan.node.clone(),
+            database: None,
+            backlog: SiteBacklog::from_outlook(outlook),
+        })
+    }
+
+    fn link(&self, outlet: &NodeEgressRoute) -> Option<&SpoolLinkReport> {
+        self.spool.links.iter().find(|link| link.name == outlet.name)
+    }
+}

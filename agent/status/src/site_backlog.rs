@@ -168,10 +168,13 @@ impl BacklogEvidence<'_> {
 
             // Each hub in a failover list reports the same backlog of a site, so a sum would count it twice.
             for (origin, &outlook) in &feed.outlooks {
-                let largest = outlooks.entry(origin.clone()).or_insert(outlook);
-                if outlook.waiting_metrics > largest.waiting_metrics {
-                    *largest = outlook;
-                }
+                // The estimate for a failed hub is void if the site's metrics arrive through another hub.
+                let is_heard = self.watermarks.heard_agents.contains(origin);
+                let rank =
+                    |outlook: &BacklogOutlook| (is_heard && !outlook.is_estimated, outlook.waiting_metrics);
+
+                let best = outlooks.entry(origin.clone()).or_insert(outlook);
+                *best = std::cmp::max_by_key(*best, outlook, rank);
             }
         }
 
@@ -227,5 +230,131 @@ impl BacklogEvidence<'_> {
 
     fn link(&self, outlet: &NodeEgressRoute) -> Option<&SpoolLinkReport> {
         self.spool.links.iter().find(|link| link.name == outlet.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forwarder::{BatchOrigin, ClockOffset, TimeRange};
+    use pipeline::delivery::{HUB_TOPOLOGY, WatermarkTestNode};
+    use spool::BatchTotals;
+
+    use super::*;
+
+    fn at(second: i64) -> WallTime {
+        WallTime(1_800_000_000_000 + 1000 * second)
+    }
+
+    /// The site `us`, which accepts 100 metrics per second, its two hubs, and the writer `eu`.
+    struct HubMesh {
+        us: WatermarkTestNode,
+        hubs: [WatermarkTestNode; 2],
+        eu: WatermarkTestNode,
+    }
+
+    impl HubMesh {
+        /// At second 0, `us` has reported 7 waiting metrics through both hubs. The first hub has 30 more of them.
+        fn start() -> Self {
+            let [mut us, h1, h2, eu] =
+                ["us", "h1", "h2", "eu"].map(|name| WatermarkTestNode::new(HUB_TOPOLOGY, name));
+            let outlook = BacklogOutlook {
+                waiting_metrics: 7,
+                metrics_per_minute: 6000,
+                ..BacklogOutlook::default()
+            };
+            us.outlooks.insert("us".to_owned(), outlook);
+
+            let mut mesh = Self { us, hubs: [h1, h2], eu };
+            for (hub, queued_lines) in [(0, 30), (1, 0)] {
+                mesh.us.send_watermarks(&mesh.hubs[hub], at(0));
+                mesh.relay(hub, queued_lines, 0);
+            }
+            mesh
+        }
+
+        /// Sends the watermark of a hub that has `queued_lines` of `us`.
+        fn relay(&mut self, hub: usize, queued_lines: i64, second: i64) {
+            let hub = &mut self.hubs[hub];
+            hub.outlooks = outlooks(hub, queued_lines, second);
+            hub.send_watermarks(&self.eu, at(second));
+        }
+
+        fn backlog_of_us(&self, second: i64) -> (u64, bool) {
+            let outlook = outlooks(&self.eu, 0, second)["us"];
+            (outlook.waiting_metrics, outlook.is_estimated)
+        }
+    }
+
+    fn outlooks(node: &WatermarkTestNode, queued_lines: i64, second: i64) -> OriginOutlooks {
+        let watermarks = &node.snapshot(at(second));
+        let outlet = &watermarks.plan.outlets[0];
+        let link = SpoolLinkReport {
+            name: outlet.name.clone(),
+            backlog: BatchTotals { lines: queued_lines, ..BatchTotals::default() },
+            queued_lines_by_origin: [("us".to_owned(), queued_lines)].into(),
+            ..SpoolLinkReport::default()
+        };
+
+        let spool = &SpoolReport { links: vec![link], ..SpoolReport::default() };
+        BacklogEvidence {
+            watermarks,
+            spool,
+            forecast: &SpoolForecast::default(),
+            now: at(second),
+        }
+        .outlooks(&[outlet])
+    }
+
+    #[test]
+    fn what_waits_at_a_hub_belongs_to_its_site() {
+        let mesh = HubMesh::start();
+        assert_eq!(mesh.backlog_of_us(1), (37, false));
+        assert_eq!(outlooks(&mesh.eu, 0, 1)["h1"].waiting_metrics, 0);
+        assert_eq!(outlooks(&mesh.eu, 500, 1)["us"].waiting_metrics, 537);
+    }
+
+    #[test]
+    fn the_hubs_pass_on_their_estimate_for_a_silent_site() {
+        let mut mesh = HubMesh::start();
+        mesh.relay(0, 0, 300);
+        mesh.relay(1, 0, 300);
+        assert_eq!(mesh.backlog_of_us(302), (30_207, true));
+    }
+
+    #[test]
+    fn a_silent_hub_has_a_growing_backlog_unless_the_site_has_failed_over() {
+        let mut mesh = HubMesh::start();
+        mesh.us.send_watermarks(&mesh.hubs[1], at(300));
+        mesh.relay(1, 0, 300);
+        assert_eq!(mesh.backlog_of_us(300), (30_037, true));
+
+        let origin = BatchOrigin {
+            hops: ["us", "h2"].map(Into::into).into(),
+            ..crate::sites::tests::batch_origin("us")
+        };
+        let accepted_at = TimeRange::from_instant(at(300));
+        mesh.eu
+            .watermark_tracker
+            .on_batch_processed(&origin, accepted_at, ClockOffset(0), at(300));
+        assert_eq!(mesh.backlog_of_us(300), (7, false));
+    }
+
+    #[test]
+    fn a_measured_figure_beats_an_estimate_only_for_the_same_database() {
+        let view = |database: Option<&str>, metrics, source| SiteBacklogView {
+            origin: "us".to_owned(),
+            database: database.map(str::to_owned),
+            backlog: SiteBacklog { metrics, source, ..SiteBacklog::default() },
+        };
+        let views = [
+            view(Some("graphite"), 900, BacklogSource::Estimated),
+            view(Some("graphite"), 5, BacklogSource::Measured),
+            view(Some("prometheus"), 70, BacklogSource::Estimated),
+            view(None, 60, BacklogSource::Measured),
+        ];
+
+        let metrics =
+            [0, 1, 2, 3, 4].map(|count| SiteBacklog::combine(&views[..count]).map(|backlog| backlog.metrics));
+        assert_eq!(metrics, [None, Some(900), Some(5), Some(70), Some(60)]);
     }
 }

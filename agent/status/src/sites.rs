@@ -8,7 +8,7 @@ mod gaps;
 mod progress;
 mod rating;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

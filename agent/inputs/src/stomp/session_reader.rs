@@ -480,12 +480,7 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             let watermarks = &settings.delivery.watermarks;
             let site_clock = settings.peer_tracker.clocks().offset_of(origin.site(), now);
             watermarks.on_batch_received(origin);
-            watermarks.on_batch_processed(
-                origin.site(),
-                decoded.batch.accepted_time_range().last,
-                site_clock,
-                now.wall,
-            );
+            watermarks.on_batch_processed(origin, decoded.batch.accepted_time_range(), site_clock, now.wall);
         }
 
         let sender = LineSenderIdentity { input: InputKind::Node, ..self.sender.clone() };

@@ -239,14 +239,9 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         }
 
         let watermarks = &self.delivery.watermarks;
-        let site = record.origin.site();
         let now = self.clock.read();
-        watermarks.on_batch_processed(
-            site,
-            record.accepted_at.last,
-            self.peers.clocks().offset_of(site, now),
-            now.wall,
-        );
+        let site_clock = self.peers.clocks().offset_of(record.origin.site(), now);
+        watermarks.on_batch_processed(&record.origin, record.accepted_at, site_clock, now.wall);
 
         // Only senders and origins that the topology expects are recorded in the spool.
         let sender = record.origin.hops.last()?.clone();

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
-use forwarder::{ClockOffset, LATE_AGE, WallTime};
+use forwarder::{BatchOrigin, ClockOffset, LATE_AGE, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
@@ -62,8 +62,8 @@ use feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use in_progress::InProgressMessages;
 pub use message::{OriginWatermarks, WatermarkMessage};
 use message::{WatermarkClaim, advance_watermarks};
+use outlook::{AgentContact, DatedOutlook};
 pub use outlook::{BacklogOutlook, OriginOutlooks};
-use outlook::{DatedOutlook, SiteContact};
 pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
@@ -145,8 +145,8 @@ struct WatermarkTrackerState {
     downtimes: DowntimeHistory,
     reader_clocks: FastReaderClocks,
     arrivals: Arrivals,
-    /// By origin.
-    contacts: HashMap<String, SiteContact>,
+    /// By agent.
+    contacts: HashMap<String, AgentContact>,
 
     /// The state for links with `acks: broker`.
     reconciliation: BrokerReconciliationState,
@@ -246,21 +246,32 @@ impl WatermarkTracker {
         let sent_at = to_local_time(watermark.sent_at, sender_clock);
         for (origin, outlook) in watermark.take_outlooks() {
             feed.record_outlook(&origin, DatedOutlook { reported_ms: sent_at, outlook }, now);
-            state.contacts.entry(origin).or_default().on_report(sent_at, now);
         }
+        let contact = state.contacts.entry(watermark.sender.clone()).or_default();
+        contact.record(TimeRange::from_instant(sent_at), now);
+
         feed.on_watermark(watermark, now);
     }
 
-    /// Records that this node has processed a batch that `site` accepted at `accepted_at` on its `site_clock`.
+    /// Records that this node has processed a batch whose site accepted it at `accepted_at` on its `site_clock`.
     pub fn on_batch_processed(
         &self,
-        site: &str,
-        accepted_at: WallTime,
+        origin: &BatchOrigin,
+        accepted_at: TimeRange,
         site_clock: ClockOffset,
         now: WallTime,
     ) {
-        if let Some(contact) = self.0.lock().contacts.get_mut(site) {
-            contact.on_batch(to_local_time(accepted_at, site_clock), now);
+        let first = to_local_time(accepted_at.first, site_clock);
+        let last = to_local_time(accepted_at.last, site_clock);
+
+        // The batch is a sign of life from each agent that it has passed through.
+        let state = &mut *self.0.lock();
+        for agent in origin.hops.iter().filter(|agent| state.origins.contains(&***agent)) {
+            state
+                .contacts
+                .entry(agent.to_string())
+                .or_default()
+                .record(TimeRange { first, last }, now);
         }
     }
 

@@ -76,6 +76,27 @@ fn a_replay_waits_for_the_backlog_without_expiring_and_is_queued_only_once() {
 }
 
 #[test]
+fn a_replay_is_no_part_of_the_waiting_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_spool(dir.path());
+    append_and_deliver(&mut spool, "a 1 1\nb 1 1\n", 0);
+    report_loss(&mut spool, 0, 0);
+
+    let figures = |spool: &Spool| {
+        let link = &spool.report().unwrap().links[0];
+        (link.waiting_metrics, link.waiting_since_ms.is_some(), link.undelivered_replay_lines())
+    };
+    assert_eq!(figures(&spool), (0, false, 2));
+
+    while spool.run_replay_step(WallTime(HOUR_MS)).unwrap() {}
+    assert_eq!(spool.report().unwrap().links[0].queued_replay_lines, 2);
+    assert_eq!(figures(&spool), (0, false, 2));
+
+    append_lines(&mut spool, "c 1 1\n");
+    assert_eq!(figures(&spool), (1, true, 2));
+}
+
+#[test]
 fn discarding_the_backlog_cancels_a_replay() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_spool(dir.path());

@@ -111,7 +111,7 @@ fn at_second(second: i64) -> WallTime {
     WallTime(second * 1000)
 }
 
-fn batch_origin(site: &str) -> BatchOrigin {
+pub(crate) fn batch_origin(site: &str) -> BatchOrigin {
     BatchOrigin {
         hops: [site.into()].into(),
         ..BatchOrigin::new(site, Epoch([7; 16]))

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::WallTime;
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
@@ -53,9 +53,11 @@ pub(super) struct DatedOutlook {
     pub(super) outlook: BacklogOutlook,
 }
 
-/// Up to when a site has been heard without a break. The times are on this node's clock.
+/// The latest period in which an agent's batches and outlooks have arrived without a break, on this node's clock.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct SiteContact {
+pub(super) struct AgentContact {
+    /// An outlook from before this time was followed by a break.
+    heard_since: WallTime,
     heard_until: WallTime,
     /// The longest recent interval between two signs of life. It is long if the site sends in bursts, and competing
     /// consumers get some of its outlooks.
@@ -112,14 +114,19 @@ impl DatedOutlook {
         self
     }
 
-    /// The outlook at `now`: as reported while the site is heard, and otherwise extrapolated.
-    pub(super) fn at(self, now: WallTime, contact: SiteContact) -> BacklogOutlook {
+    /// The outlook at `now`: as reported while there is `contact` with its sender, and otherwise extrapolated.
+    pub(super) fn at(self, now: WallTime, contact: AgentContact) -> BacklogOutlook {
         let report_age = now.since(self.reported_ms);
         if self.outlook.is_estimated {
             return self.outlook.after(report_age, report_age);
         }
 
-        // The site's messages may be arriving over another link, so they do not vouch for an old report.
+        // After a break, fresh metrics overtake the backlog, whose size only the next outlook can tell.
+        if self.reported_ms < contact.heard_since {
+            return self.outlook.after(report_age, report_age);
+        }
+
+        // The batches may be arriving over another link, so they cannot vouch for an old outlook.
         let heard_until = contact
             .heard_until
             .clamp(self.reported_ms, self.reported_ms + LATE_THRESHOLD);
@@ -132,25 +139,26 @@ impl DatedOutlook {
     }
 }
 
-impl SiteContact {
-    /// Records an outlook that was sent at `sent_at`.
-    pub(super) fn on_report(&mut self, sent_at: WallTime, now: WallTime) {
+impl AgentContact {
+    /// Records an outlook that was sent, or a batch that was accepted, in this `period`.
+    pub(super) fn record(&mut self, period: TimeRange, now: WallTime) {
         // This node's clock may have been set back.
+        self.heard_since = self.heard_since.min(now);
         self.heard_until = self.heard_until.min(now);
 
-        let gap = sent_at.min(now).since(self.heard_until);
-        self.heard_until = self.heard_until + gap;
+        let gap = period.first.min(now).since(self.heard_until);
+        if gap >= self.patience() {
+            self.heard_since = self.heard_until + gap - MIN_PATIENCE;
+        }
         if gap < FEED_LAG_THRESHOLD {
             self.usual_gap = gap.max(self.usual_gap.saturating_sub(gap / GAP_DECAY));
         }
+        self.heard_until = self.heard_until.max(period.last.min(now));
     }
 
-    /// Records that this node has processed a batch that the site accepted at `accepted_at`.
-    pub(super) fn on_batch(&mut self, accepted_at: WallTime, now: WallTime) {
-        // After a break, fresh metrics overtake the backlog, whose size only the next report can tell.
-        if accepted_at.since(self.heard_until) < self.patience() {
-            self.on_report(accepted_at, now);
-        }
+    /// Whether anything has arrived recently, even from an agent that sends only once per minute.
+    pub(super) fn is_recent(self, now: WallTime) -> bool {
+        now.since(self.heard_until) < LATE_THRESHOLD
     }
 
     /// A silence of this length is a break.
@@ -180,11 +188,10 @@ mod tests {
     }
 
     /// A report at second 0, followed by a batch in each of these `seconds`.
-    fn contact_with_batches(seconds: impl IntoIterator<Item = i64>) -> SiteContact {
-        let mut contact = SiteContact::default();
-        contact.on_report(at(0), at(0));
-        for second in seconds {
-            contact.on_batch(at(second), at(second));
+    fn contact_with_batches(seconds: impl IntoIterator<Item = i64>) -> AgentContact {
+        let mut contact = AgentContact::default();
+        for second in [0].into_iter().chain(seconds) {
+            contact.record(TimeRange::from_instant(at(second)), at(second));
         }
         contact
     }
@@ -217,9 +224,7 @@ mod tests {
 
     #[test]
     fn a_site_that_is_seldom_heard_gets_more_time() {
-        let mut contact = contact_with_batches([]);
-        contact.on_report(at(20), at(20));
-        contact.on_report(at(30), at(30));
+        let contact = contact_with_batches([20, 30]);
 
         assert!(!report(30, 0, 0).at(at(60), contact).is_estimated);
         assert!(report(30, 0, 0).at(at(75), contact).is_estimated);

@@ -1,6 +1,6 @@
 //! A copy of the facts that the tracker has established. The `status` crate draws its conclusions from it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use forwarder::WallTime;
@@ -25,6 +25,8 @@ pub struct WatermarkSnapshot {
     pub sites: Vec<SiteWatermark>,
     /// Sorted by sender.
     pub feeds: Vec<Arc<FeedSnapshot>>,
+    /// The agents whose own watermarks or batches have arrived recently.
+    pub heard_agents: HashSet<String>,
     /// How far each origin with a skewed clock is ahead of this node.
     pub origin_clocks: ClockOffsets,
     /// Newest first.
@@ -131,7 +133,9 @@ impl WatermarkTracker {
             });
         }
 
+        let recent_contacts = state.contacts.iter().filter(|(_, contact)| contact.is_recent(now));
         WatermarkSnapshot {
+            heard_agents: recent_contacts.map(|(agent, _)| agent.clone()).collect(),
             plan: Arc::clone(&state.plan),
             sites,
             feeds,
@@ -184,8 +188,8 @@ impl WatermarkTrackerState {
             .find_map(|competitor| self.reconciliation.query_errors.get_key_value(competitor));
 
         let mut outlooks = OriginOutlooks::new();
+        let contact = self.contacts.get(&feed.config.sender).copied().unwrap_or_default();
         for (origin, outlook) in feed.outlooks() {
-            let contact = self.contacts.get(origin).copied().unwrap_or_default();
             outlooks.insert(origin.clone(), outlook.at(now, contact));
         }
 

@@ -16,13 +16,22 @@ const RELATIVE_TOLERANCE: f64 = 0.1;
 /// A silence is noticed only after several batches have failed to arrive.
 const TOLERANCE_BATCHES: u32 = 4;
 /// When an outage begins, Graphite has read some lines whose delivery nobody has confirmed yet.
-const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
+const UNCONFIRMED_TIME: Duration = Duration::from_secs(10);
+/// A broker with an alarm still delivers the first messages of the next session, but their sender never learns that.
+const UNCONFIRMED_TIME_IN_ALARM: Duration = Duration::from_secs(70);
 
 const STEADY_BATCHES_PER_TICK: u32 = 10;
 const OUTAGE_DURATION: Duration = Duration::from_secs(5 * 60);
 
 /// Checks the figures of each running site on `/mesh`, in `status -t` and in its own status.
 pub(super) fn check_figures(seen: &Observation, faults: &[Fault], batches_per_tick: u32) -> Vec<String> {
+    let interval = TICK / batches_per_tick;
+    let unconfirmed_time = if faults.contains(&Fault::BrokerAlarm) {
+        UNCONFIRMED_TIME_IN_ALARM
+    } else {
+        UNCONFIRMED_TIME
+    };
+
     let mut violations = Vec::new();
     for site in SITES {
         // No other node can tell a site that has stopped from one that is cut off.
@@ -32,22 +41,31 @@ pub(super) fn check_figures(seen: &Observation, faults: &[Fault], batches_per_ti
 
         for (view, backlog) in shown_backlogs(seen, site) {
             let errors = match backlog {
-                Some(backlog) => find_errors(backlog, &seen.unread_batches[site], TICK / batches_per_tick),
+                Some(backlog) => find_errors(backlog, &seen.unread_batches[site], interval, unconfirmed_time),
                 None => vec!["no backlog".to_owned()],
             };
             violations.extend(errors.iter().map(|error| format!("{view} shows {error} for {site}")));
         }
 
-        let node = seen.mesh.nodes.iter().find(|node| node.name == site).unwrap();
-        let estimated_seconds = node.estimate.as_ref().and_then(|estimate| estimate.full_seconds);
-        if let Some(estimated) = estimated_seconds
-            && let Some(own) = seen.statuses[site].forecast.full_seconds
-            && !is_close(estimated as f64, own as f64, 0.0)
-        {
-            violations.push(format!("{site} is full in {own} s, but the estimate is {estimated} s"));
-        }
+        violations.extend(check_time_left(seen, site));
     }
     violations
+}
+
+fn check_time_left(seen: &Observation, site: &str) -> Option<String> {
+    let node = seen.mesh.nodes.iter().find(|node| node.name == site)?;
+    let estimated = node.estimate.as_ref()?.full_seconds?;
+    let status = &seen.statuses[site];
+    let Some(own) = status.forecast.full_seconds else {
+        return Some(format!("{site} has no countdown of its own"));
+    };
+
+    // These sites are so small that they first learn during the outage how well their metrics compact.
+    let has_gained_time = status.spool.compacted.lines > 0 && own > estimated;
+    if has_gained_time || is_close(estimated as f64, own as f64, 0.0) {
+        return None;
+    }
+    Some(format!("{site} is full in {own} s, but the estimate is {estimated} s"))
 }
 
 fn shown_backlogs(seen: &Observation, site: &str) -> Vec<(&'static str, Option<SiteBacklog>)> {
@@ -69,7 +87,12 @@ fn shown_backlogs(seen: &Observation, site: &str) -> Vec<(&'static str, Option<S
 }
 
 /// The wrong figures of a site that accepts one batch per `interval`, and whose `unread_batches` are not in Graphite.
-fn find_errors(backlog: SiteBacklog, unread_batches: &[Instant], interval: Duration) -> Vec<String> {
+fn find_errors(
+    backlog: SiteBacklog,
+    unread_batches: &[Instant],
+    interval: Duration,
+    unconfirmed_time: Duration,
+) -> Vec<String> {
     let rate = LINES_PER_BATCH as f64 / interval.as_secs_f64();
     let metrics = (unread_batches.len() * LINES_PER_BATCH) as f64;
     let age = unread_batches.first().map_or(Duration::ZERO, Instant::elapsed);
@@ -85,7 +108,7 @@ fn find_errors(backlog: SiteBacklog, unread_batches: &[Instant], interval: Durat
     for (name, shown, truth, per_second) in figures {
         let mut tolerance = interval * TOLERANCE_BATCHES;
         if shown > truth && metrics > 0.0 {
-            tolerance = tolerance.max(CONFIRMATION_DELAY);
+            tolerance = tolerance.max(unconfirmed_time);
         }
         if !is_close(shown, truth, per_second * tolerance.as_secs_f64()) {
             errors.push(format!("the {name} {shown:.0} instead of {truth:.0}"));

@@ -57,4 +57,12 @@ jobs:
         with:
           go-version: stable
           cache: false
+      # setup-python's builds need a newer C library than Debian 12 has.
+      - uses: astral-sh/setup-uv@v7
+      - run: |
+          uv python install
+          dirname "$(uv python find --managed-python)" >>"$GITHUB_PATH"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: tests/run

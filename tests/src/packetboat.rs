@@ -36,13 +36,13 @@ pub fn helper_path(name: &str) -> PathBuf {
     profile_dir().join("examples").join(name)
 }
 
-/// The current profile's directory in `target/`. Tests and examples are in its subdirectories.
+/// The current profile's directory in `target/`. Tests are below its `build/`, and examples in its `examples/`.
 fn profile_dir() -> PathBuf {
     let executable = std::env::current_exe().expect("a process knows its executable");
     executable
         .ancestors()
         .skip(1)
-        .find(|dir| !dir.ends_with("deps") && !dir.ends_with("examples"))
+        .find(|dir| dir.join("build").is_dir())
         .expect("a test is built into target/")
         .to_owned()
 }

@@ -97,6 +97,7 @@ impl SelfMetricsReporter {
             return;
         };
         skew_corrector.correct_timestamps(&mut report, self.clock.read());
+        report.discount_recent_messages(self.clock.now());
         let totals = SelfMetricLineTotals::from_report(&report, self.metrics.total_rejected_lines());
         if is_spool_stalled_near_limit(&report, &totals, &self.last_totals) {
             return;
@@ -167,13 +168,13 @@ fn self_metric_values(
     previous: &SelfMetricLineTotals,
     now: WallTime,
 ) -> Vec<(String, i64)> {
-    let backlog_age = now.since(report.oldest_accepted_at().unwrap_or(now));
+    let backlog_age = now.since(report.waiting_since().unwrap_or(now));
     let saturate = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut values = vec![
         ("accepted".to_owned(), counter_increase(current.accepted, previous.accepted)),
         ("refused".to_owned(), counter_increase(current.rejected, previous.rejected)),
         ("dropped".to_owned(), counter_increase(current.dropped, previous.dropped)),
-        ("backlog".to_owned(), report.backlog_lines()),
+        ("backlog".to_owned(), report.waiting_lines().cast_signed()),
         ("backlog_oldest_age_seconds".to_owned(), backlog_age.as_secs().cast_signed()),
         ("spool_bytes".to_owned(), saturate(report.used_bytes + report.wal_bytes)),
         ("spool_limit_bytes".to_owned(), saturate(report.limit_bytes)),
@@ -197,7 +198,7 @@ fn self_metric_values(
             format!("links.{path}.delivered"),
             counter_increase(link.delivered.lines, previous_total),
         ));
-        values.push((format!("links.{path}.backlog"), link.backlog.lines));
+        values.push((format!("links.{path}.backlog"), link.waiting_lines().cast_signed()));
     }
     values
 }
@@ -225,7 +226,7 @@ mod tests {
             name: "subscribers:/queue/graphite".to_owned(),
             is_configured: true,
             backlog: line_amount(7),
-            oldest_ms: Some(WallTime(20_500)),
+            waiting_since_ms: Some(WallTime(20_500)),
             delivered: line_amount(delivered),
             dropped: [(DropReason::SpoolLimit, line_amount(dropped))].into(),
             ..SpoolLinkReport::default()

@@ -239,6 +239,25 @@ impl SpoolReport {
         self.links.iter().map(SpoolLinkReport::waiting_lines).sum()
     }
 
+    /// When the oldest of the waiting lines was accepted.
+    pub fn waiting_since(&self) -> Option<WallTime> {
+        self.links.iter().filter_map(|link| link.waiting_since_ms).min()
+    }
+
+    /// Leaves the unacknowledged lines out of the waiting lines, unless their acknowledgements are overdue at `now`.
+    pub fn discount_recent_messages(&mut self, now: WallTime) {
+        for link in &mut self.links {
+            if link
+                .unacknowledged_since_ms
+                .is_some_and(|time| now.since(time) < USUAL_ACK_DELAY)
+            {
+                link.are_acks_on_time = true;
+                link.waiting_metrics = link.waiting_lines();
+                link.waiting_since_ms = link.queued_since_ms;
+            }
+        }
+    }
+
     /// Queued and set-aside lines, summed over all links.
     pub fn unsent_lines(&self) -> i64 {
         self.links
@@ -267,7 +286,7 @@ impl SpoolReport {
         self.links.iter().any(|link| link.is_verifying_fallback)
     }
 
-    /// When the oldest waiting line was accepted.
+    /// When the oldest queued line was accepted, or a replay was requested.
     pub fn oldest_accepted_at(&self) -> Option<WallTime> {
         self.links.iter().filter_map(|link| link.oldest_ms).min()
     }
@@ -326,17 +345,6 @@ impl SpoolLinkReport {
     pub fn undelivered_replay_lines(&self) -> u64 {
         let copied_lines = self.queued_replay_lines + self.unacknowledged_replay_lines;
         self.replay_lines.unwrap_or(0).saturating_add_signed(copied_lines)
-    }
-
-    /// Leaves the unacknowledged lines out of the waiting lines, unless their acknowledgements are overdue at `now`.
-    pub fn discount_recent_messages(&mut self, now: WallTime) {
-        self.are_acks_on_time = self
-            .unacknowledged_since_ms
-            .is_some_and(|time| now.since(time) < USUAL_ACK_DELAY);
-        if self.are_acks_on_time {
-            self.waiting_metrics = self.waiting_lines();
-            self.waiting_since_ms = self.queued_since_ms;
-        }
     }
 
     /// The backlog as every view shows it: the queued lines and those with an overdue acknowledgement, without replays.

@@ -71,12 +71,11 @@ fn format_systemd_status(status: &NodeStatus) -> String {
         return format!("{}: {}", worst_problem.subject, worst_problem.text);
     }
 
-    let undelivered_lines =
-        status.spool.backlog_lines() + status.spool.unacknowledged_lines() + status.spool.open_bucket_points;
-    format!(
-        "no problems; {} waiting",
-        format_count(u64::try_from(undelivered_lines).unwrap_or(0), "metric", "metrics")
-    )
+    let waiting_lines = status
+        .spool
+        .waiting_lines()
+        .saturating_add_signed(status.spool.open_bucket_points);
+    format!("no problems; {} waiting", format_count(waiting_lines, "metric", "metrics"))
 }
 
 fn notify_systemd(state: &[NotifyState<'_>]) {

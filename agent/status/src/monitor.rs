@@ -274,9 +274,7 @@ impl NodeMonitor {
     fn read_clock_and_adjust_report(&self, report: &mut SpoolReport) -> ClockReading {
         let now = self.0.clock.read();
         self.lock_state().skew_corrector.correct_timestamps(report, now);
-        for link in &mut report.links {
-            link.discount_recent_messages(now.wall);
-        }
+        report.discount_recent_messages(now.wall);
         now
     }
 

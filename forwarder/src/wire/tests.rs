@@ -217,7 +217,10 @@ fn a_zstd_frame_without_its_size_needs_a_parts_header() {
     let mut single_part = build_batch(&[vec!["a 1 1".into()]], BatchEncoding::Zstd);
     let raw: &[u8] = b"a 1 1\n";
     // A stream encoder writes the frame's header before it knows the size.
-    single_part.parts[0].body = zstd::stream::encode_all(raw, 1).unwrap().into();
+    let mut encoder = zstd::stream::Encoder::new(Vec::new(), 1).unwrap();
+    std::io::Write::write_all(&mut encoder, raw).unwrap();
+    std::io::Write::flush(&mut encoder).unwrap();
+    single_part.parts[0].body = encoder.finish().unwrap().into();
     assert_eq!(decode::frame_content_size(BatchEncoding::Zstd, &single_part.parts[0].body), None);
 
     let encoded = encode_batch(&single_part, model::LinkEncoding::Zstd);

@@ -527,15 +527,13 @@ mod tests {
     }
 
     fn link_report(name: &str, backlog: i64, held: i64) -> SpoolLinkReport {
+        let oldest_ms = (backlog > 0).then_some(WallTime(NOW_MS - 2 * HOUR_MS));
         SpoolLinkReport {
             name: name.to_owned(),
             is_configured: true,
             backlog: amount(backlog),
-            oldest_ms: if backlog > 0 {
-                Some(WallTime(NOW_MS - 2 * HOUR_MS))
-            } else {
-                None
-            },
+            oldest_ms,
+            waiting_since_ms: oldest_ms,
             delivered: amount(9_000_000),
             held: amount(held),
             ..SpoolLinkReport::default()

@@ -68,6 +68,7 @@ async fn run_outage_script(
     let restore_at = printer.started_at + duration.mul_f64(OUTAGE_END_FRACTION);
     let stop_at = printer.started_at + duration.mul_f64(PRODUCER_STOP_FRACTION);
 
+    printer.print_event(&format!("open http://{}/mesh in a browser", controls.us_http_address))?;
     let dmz_rate = rate / DMZ_RATE_DIVISOR;
     printer.print_event(&format!(
         "sending {} metrics per second to us-east (forwarded to eu) and {dmz_rate} to dmz-web (collected by eu)",

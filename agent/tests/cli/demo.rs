@@ -16,6 +16,9 @@ fn without_a_terminal_the_demo_runs_by_itself_and_prints_the_outcome() {
     assert_eq!(output.status.code(), Some(0), "{stdout}{stderr}");
     assert_eq!(stderr, "", "the demo logs nothing");
 
+    let first_line = stdout.lines().next().unwrap_or_default();
+    assert!(first_line.contains("http://127.0.0.1:") && first_line.contains("/mesh "), "{stdout}");
+
     let outcome = stdout.lines().last().unwrap_or_default();
     let number_before = |word: &str| -> u64 {
         let fields: Vec<&str> = outcome

@@ -19,14 +19,13 @@ const BAR_CHARACTERS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆'
 /// Renders the whole screen. The most recent lines of `log` fill the remaining rows.
 pub(super) fn render_screen(view: &DemoScreenState, log: &[String], screen: &TerminalCapabilities) -> String {
     let (columns, rows) = screen.size.unwrap_or(DEFAULT_TERMINAL_SIZE);
-    let log_title = format!("node logs (us-east metrics: http://{}/metrics)\n", view.http_address);
     let parts = [
         render_title(view, screen),
         render_flow_diagram(view, screen),
         render_node_table(view, screen),
         render_backlog_graph(view, columns, screen),
     ];
-    let mut page = parts.join(&screen.section_divider()) + &screen.section_divider() + &log_title;
+    let mut page = parts.join(&screen.section_divider()) + &screen.section_divider() + "node logs\n";
 
     let log_rows: Vec<_> = log.iter().flat_map(|line| wrap_log_line(line, columns)).collect();
     let free_rows = rows.saturating_sub(page.lines().count() + 1);
@@ -71,7 +70,8 @@ fn render_title(view: &DemoScreenState, screen: &TerminalCapabilities) -> String
 
     let title =
         screen.paint(TerminalTextStyle::Strong, &format!("{}:{:02}  {title}", seconds / 60, seconds % 60));
-    format!("{title}\n{}\n", keys.join("   "))
+    let page_address = screen.paint(TerminalTextStyle::Strong, &format!("http://{}/mesh", view.http_address));
+    format!("{title}\nopen {page_address} in a browser\n{}\n", keys.join("   "))
 }
 
 /// Renders the data flow and the state of the simulated link.

@@ -49,6 +49,7 @@ fn a_cut_link() {
     let log = ["INFO old", "INFO ready agent=\"us-east\"", "WARN the link is down link=\"eu\""];
     insta::assert_snapshot!(render_at_size(&view_with_cut_link(), &log, 80, 24), @r#"
     0:04  packetboat demo: a mesh on loopback
+    open http://127.0.0.1:9613/mesh in a browser
     c restore the link   q restore, drain and show the result
     ────────────────────────────────────────────────────────────────────────────────
     us-east ════ ╳ ═══ eu ─▶ graphite-eu ─▶ Graphite
@@ -67,8 +68,7 @@ fn a_cut_link() {
                                                                                   ▂▂
                                                                                  ▅██
     ────────────────────────────────────────────────────────────────────────────────
-    node logs (us-east metrics: http://127.0.0.1:9613/metrics)
-    INFO old
+    node logs
     INFO ready agent="us-east"
     WARN the link is down link="eu"
     "#);
@@ -89,6 +89,7 @@ fn finishing() {
 
     insta::assert_snapshot!(render_at_size(&view, &[], 50, 15), @r"
     0:04  finishing: 1,234 metrics still in transit
+    open http://127.0.0.1:9613/mesh in a browser
     q quit now, without a result
     ──────────────────────────────────────────────────
     us-east ═════════▶ eu ─▶ graphite-eu ─▶ Graphite
@@ -109,7 +110,7 @@ fn finishing() {
                                                    ▂▂
                                                   ▅██
     ──────────────────────────────────────────────────
-    node logs (us-east metrics: http://127.0.0.1:96...
+    node logs
     ");
 }
 

@@ -1,4 +1,4 @@
-//! Suggests the likely cause of a rejected line when the reason and the line itself do not make it obvious.
+//! Explains a rejected line to its sender: the likely cause, and the remedy.
 
 use super::malformed::{BOM_AS_LATIN1, has_stray_invisible_utf8};
 use super::secrets::REDACTION_MARKER;
@@ -12,31 +12,81 @@ pub const INVALID_HISTOGRAM: &str = "invalid-histogram";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
-/// Returns the likely cause and its remedy. `reason_name` is the name of a [`RejectionReason`], as stored in a dead
-/// letter.
+/// Returns the likely cause and its remedy. `reason_name` is the reason as stored in a dead letter. `None` if it is not
+/// a known keyword: the reason for rejecting a whole message is already a description.
 pub fn rejection_hint(reason_name: &str, line: &[u8]) -> Option<&'static str> {
-    let reason = RejectionReason::ALL
+    let Some(&reason) = RejectionReason::ALL
         .iter()
-        .copied()
-        .find(|reason| reason.as_str() == reason_name)?;
+        .find(|reason| reason.as_str() == reason_name)
+    else {
+        return valid_line_hint(reason_name);
+    };
 
-    match reason {
-        RejectionReason::NameTooLong => Some(
-            "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name",
-        ),
-        RejectionReason::Delta => Some(
-            "set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender, or `otlp_deltas: pass` on the agent",
-        ),
-        RejectionReason::SamePath => {
-            Some("two series differ only in punctuation, or in an attribute that `otlp_names` omits")
-        }
-        RejectionReason::Frame => {
-            Some("the agent rejected the STOMP frame; its status and its log show the error")
-        }
-        RejectionReason::NotAllowed | RejectionReason::TooManySeries => None,
-        _ if reason.is_database_rejection() => None,
-        _ => malformed_line_hint(reason, line),
+    let general_hint = general_hint(reason);
+    if reason.is_malformed_line() {
+        return Some(malformed_line_hint(reason, line).unwrap_or(general_hint));
     }
+    Some(general_hint)
+}
+
+/// The hint that is true for every line with this `reason`.
+fn general_hint(reason: RejectionReason) -> &'static str {
+    match reason {
+        RejectionReason::TooLong => "the line is too long; shorten the name or its tags",
+        RejectionReason::Fields => {
+            "a line needs a name, a value and an optional timestamp; separate them with spaces, and put none in the name"
+        }
+        RejectionReason::Name => "the name is not valid; use only visible UTF-8 characters",
+        RejectionReason::Value | RejectionReason::Nan => {
+            "the value is not a finite number; write it like 12 or -0.5, and put no space in the name"
+        }
+        RejectionReason::Timestamp => "write the timestamp in seconds since 1970",
+        RejectionReason::Unfinished => {
+            "the line may be truncated; end each line with LF, and do not send files over UDP"
+        }
+        RejectionReason::NotAllowed => {
+            "the sender may not use this name; add it to the `prefixes` of the agent or of the sender's user"
+        }
+        RejectionReason::TooManySeries => {
+            "the sender has too many series; remove IDs from its names, or raise `limits.series_per_client`"
+        }
+        RejectionReason::Delta => {
+            "set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender, or `otlp_deltas: pass` on the agent"
+        }
+        RejectionReason::SamePath => {
+            "two series differ only in punctuation, or in an attribute that `otlp_names` omits"
+        }
+        RejectionReason::Frame => "the agent rejected the STOMP frame; its status and its log show the error",
+        RejectionReason::OutOfOrder => {
+            "the database has a newer sample of this series; send each series in order, and from one sender"
+        }
+        RejectionReason::TooOld => {
+            "the sample is older than the database accepts; check the sender's clock, or widen the database's out-of-order window"
+        }
+        RejectionReason::Duplicate => {
+            "the database has another value for this timestamp; check whether two senders use this name"
+        }
+        RejectionReason::InFuture => "the timestamp is in the future; fix the sender's clock",
+        RejectionReason::NameTooLong => {
+            "Graphite stores at most 255 bytes between two dots, and 251 after the last one; shorten the name"
+        }
+        RejectionReason::Database => "the database rejected the sample; its log shows the error",
+    }
+}
+
+/// The hint for a valid line that a consumer or an aggregate has turned into a dead letter.
+fn valid_line_hint(reason_name: &str) -> Option<&'static str> {
+    let hint = match reason_name {
+        "wrong_login" => {
+            "the message names a node that its login may not send for; check that node's broker login"
+        }
+        "aggregate_late" => "the point arrived after its aggregate was written; raise the aggregate's `wait`",
+        "aggregate_future" => "the timestamp is too far ahead for its aggregate; fix the sender's clock",
+        "aggregate_memory_limit" => "its aggregate does not fit into memory; raise `aggregate_memory`",
+        "aggregate_invalid_name" => "its aggregate's output name is empty or too long; correct the aggregate",
+        _ => return None,
+    };
+    Some(hint)
 }
 
 fn malformed_line_hint(reason: RejectionReason, line: &[u8]) -> Option<&'static str> {
@@ -77,10 +127,6 @@ fn encoding_hint(line: &[u8]) -> Option<&'static str> {
 
 fn malformed_fields_hint(reason: RejectionReason, fields: &[&[u8]]) -> Option<&'static str> {
     let hint = match (reason, fields) {
-        (RejectionReason::Unfinished, _) => {
-            "the line may be truncated; end each line with LF, and do not send files over UDP"
-        }
-
         (RejectionReason::Name, [name, _]) if is_finite_decimal(name) => "the name is missing",
         (RejectionReason::Name, [[b'"' | b'\'', ..], _, _]) => "write the name without quotes",
         (RejectionReason::Name, [name, ..]) if name.starts_with(BOM_AS_LATIN1.as_bytes()) => {
@@ -109,7 +155,6 @@ fn malformed_fields_hint(reason: RejectionReason, fields: &[&[u8]]) -> Option<&'
         {
             "the timestamp is before 2000, or the name or value contains a space"
         }
-        (RejectionReason::Timestamp, _) => "write the timestamp in seconds since 1970",
 
         (RejectionReason::Fields, [field]) if has_csv_separators(field) => {
             "separate name, value and timestamp with spaces"
@@ -170,7 +215,10 @@ mod tests {
             (b"a 1 1700000000000", "seconds"),
             (b"a;1;1700000000", "with spaces"),
             (b"a 1 1700000000b 2 1700000000", "--data-binary"),
-            (b"nonsense", "none"),
+            (b"nonsense", "needs a name, a value"),
+            (b"disk C free 1", "put none in the name"),
+            (b"a 12ms", "not a finite number"),
+            ("a".repeat(5000).as_bytes(), "shorten the name"),
         ] {
             assert!(matches!(hints(line)[..], [hint] if hint.contains(cause)), "{cause}: {:?}", hints(line));
         }

@@ -22,6 +22,7 @@
 //! This crate does no I/O.
 
 pub mod datagrams;
+mod excerpt;
 mod hint;
 mod malformed;
 pub mod partial_line;
@@ -35,6 +36,7 @@ use std::io::Write;
 
 use memchr::memchr;
 
+pub use excerpt::rejection_excerpt;
 pub use hint::{INVALID_HISTOGRAM, rejection_hint};
 pub use secrets::truncate_at_secret;
 pub use sender::{InputConnectionStyle, InputKind, LineSenderIdentity};
@@ -118,6 +120,14 @@ impl RejectionReason {
     /// Whether this reason applies only to rejections by a database.
     pub(crate) fn is_database_rejection(self) -> bool {
         self as usize >= Self::OutOfOrder as usize
+    }
+
+    /// Whether the line itself breaks the format.
+    pub(crate) fn is_malformed_line(self) -> bool {
+        matches!(
+            self,
+            Self::TooLong | Self::Fields | Self::Name | Self::Value | Self::Timestamp | Self::Unfinished
+        )
     }
 }
 

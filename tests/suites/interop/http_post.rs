@@ -142,7 +142,11 @@ fn a_bad_request_gets_a_helpful_response() {
     let (status, text) = fixture.post_with_curl("/", &[], b"good 1 1700000000\nbad one two\n");
     assert_eq!(
         (status, &*text),
-        (200, "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two\n")
+        (
+            200,
+            "1 metrics accepted\n1 lines rejected, such as:\nvalue: bad one two (the value is not a finite number; \
+            write it like 12 or -0.5, and put no space in the name)\n"
+        )
     );
     assert_eq!(fixture.post_with_curl("/", &[], b"nonsense\n").0, 400);
 

@@ -76,7 +76,8 @@ fn emit_sends_lines_from_standard_input_and_reports_a_bad_one() {
     let mixed_lines = format!("{}no.value\n{}", points.lines(40_000..45_000), points.lines(45_000..50_000));
     let mixed_output = run_emit(edge.stomp_address(), &["-"], lines("mixed", &mixed_lines));
     assert_eq!(mixed_output.status.code(), Some(1));
-    let expected_error = "packetboat: accepted 10000 of 10001, rejected 1 (fields 1), first \"no.value\"";
+    let expected_error = "packetboat: accepted 10000 of 10001, rejected 1 (fields 1), first \"no.value\": \
+        a line needs a name, a value and an optional timestamp; separate them with spaces, and put none in the name";
     assert_eq!(trimmed_text(&mixed_output.stderr), expected_error);
 
     assert_all_accepted(&run_emit(edge.stomp_address(), &["-"], Stdio::null()), "accepted 0 of 0");

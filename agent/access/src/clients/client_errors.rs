@@ -335,7 +335,7 @@ mod tests {
                 kind: ClientErrorKind::Lines,
                 count,
                 reason: "fields".to_owned(),
-                hint: None,
+                hint: line::rejection_hint("fields", b"x").map(Into::into),
                 first_ms: WallTime(first_ms),
                 last_ms: WallTime(last_ms),
             }]

@@ -289,7 +289,8 @@ async fn rejected_lines_are_counted_and_the_others_are_sent() {
     let error = result.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "accepted 2 of 5, skipped 1 nan, rejected 2 (fields 1, value 1), first \"b x 1\""
+        "accepted 2 of 5, skipped 1 nan, rejected 2 (fields 1, value 1), first \"b x 1\": the value is not a finite \
+         number; write it like 12 or -0.5, and put no space in the name"
     );
     assert_eq!(sends[0].body, "a 1 1700000001\ne 5 1700000005");
 

@@ -205,7 +205,10 @@ fn each_queue_has_a_path() {
         send_post(agent.post_address(), "/x", "", b"a 1")
             .ends_with("/queue/graphite, /billing, /queue/größe\n")
     );
-    assert!(send_post(agent.post_address(), "/", "", b"\x1b[2Ja 1").ends_with("name: \\u{1b}[2Ja 1\n"));
+    assert!(
+        send_post(agent.post_address(), "/", "", b"\x1b[2Ja 1")
+            .contains("name: \\u{1b}[2Ja 1 (the name is not valid;")
+    );
 }
 
 #[test]

@@ -117,14 +117,9 @@ async fn serve_status(
 ) -> Result<Response, InternalServerError> {
     let body = state
         .status_response
-        .get_with_max_age(cache_control_max_age(&headers), status_json(&state.monitor))
+        .get_with_max_age(cache_control_max_age(&headers), state.monitor.status_json())
         .await?;
     Ok(json_response(body))
-}
-
-async fn status_json(monitor: &NodeMonitor) -> Result<Bytes, StatusRenderError> {
-    let status = monitor.read_status(ReadConsistency::Exact).await?;
-    Ok(serde_json::to_vec_pretty(&status)?.into())
 }
 
 /// The maximum response age that the client accepts. The web page at `/` accepts a briefly cached response, so many

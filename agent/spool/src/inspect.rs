@@ -28,8 +28,8 @@ use crate::tables::{
     outages, owner, segments,
 };
 use crate::{
-    AuditRecords, DeadLetter, LinkSet, LossEntry, Outage, ReplayableTimeRange, Spool, SpoolConfig,
-    SpoolError, SpoolLinkConfig, SpoolQueueConfig, StoredBatch, sqlite,
+    AuditRecords, DeadLetter, DeadLetterGroup, LinkSet, LossEntry, Outage, ReplayableTimeRange, Spool,
+    SpoolConfig, SpoolError, SpoolLinkConfig, SpoolQueueConfig, StoredBatch, sqlite,
 };
 
 /// Rows fetched per read.
@@ -94,9 +94,9 @@ impl Spool {
         batches
     }
 
-    /// The latest dead letters, newest first, with at most `max_bytes` bytes of each line.
-    pub fn latest_dead_letters(&self, count: usize, max_bytes: usize) -> Result<Vec<DeadLetter>, SpoolError> {
-        Ok(dead_letters::read_latest(&self.db, count, max_bytes)?)
+    /// The latest dead letter of each sender and reason, newest first, and at most `limit` of them.
+    pub fn latest_dead_letters(&self, limit: usize) -> Result<Vec<DeadLetterGroup>, SpoolError> {
+        Ok(dead_letters::read_latest_groups(&self.db, limit)?)
     }
 }
 

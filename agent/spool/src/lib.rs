@@ -156,7 +156,7 @@ pub use startup::generate_epoch;
 pub use tables::audit_records::{AuditRecords, EpochAuditTimes, SeqsByEpoch};
 use tables::bodies::BatchBodyReadersByLane;
 use tables::dead_letters::DeadLetterStore;
-pub use tables::dead_letters::{DeadLetter, ForbiddenLines, mark_dead_letters_reviewed};
+pub use tables::dead_letters::{DeadLetter, DeadLetterGroup, ForbiddenLines, mark_dead_letters_reviewed};
 pub use tables::held::ReplayableTimeRange;
 pub use tables::inspection::StoredBatch;
 pub use tables::leased_batch::LeasedBatch;

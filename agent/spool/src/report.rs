@@ -435,7 +435,7 @@ impl Spool {
             compacted: table_cache.compactor.compacted,
             dropped: dropped_by_reason(&node_accounts, &DropReason::NODE_REASONS),
             open_bucket_points: node_accounts.get(TallyAccount::OpenBuckets).lines,
-            dead_letters: dead_letters::count_dead_letters(db)?,
+            dead_letters: table_cache.dead_letters.rows,
             evicted_dead_letters: table_cache.dead_letters.evicted_count,
             forbidden_lines,
             missing: self.count_unreceived_by_origin()?,

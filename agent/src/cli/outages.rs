@@ -12,8 +12,7 @@ use clap::Args;
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use pipeline::delivery::{
-    AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, LATE_THRESHOLD, RestartRecoveryState,
-    UnverifiedRange,
+    AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange,
 };
 use serde::Serialize;
 use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
@@ -347,18 +346,12 @@ fn downtime_row(AgentDowntime { node, first_ms, last_ms }: &AgentDowntime) -> Ve
 }
 
 fn permanent_gap_row(gap: &DeliveryGap) -> Vec<TableCell> {
-    let downtime = Duration::from_secs(gap.downtime_seconds);
-    let mut explanation = format!("the agent was down for {}", RoundedDuration(downtime));
-    if gap.last_ms.since(gap.first_ms + downtime) >= LATE_THRESHOLD {
-        explanation += "; the rest came late";
-    }
-
     vec![
         TableCell::text(&gap.origin),
         TableCell::text(&gap.database),
         TableCell::text(format_time_range(gap.first_ms, gap.last_ms, ""))
             .with_tone(TerminalTextStyle::Warning),
-        TableCell::text(explanation),
+        TableCell::text(gap.describe_permanent_cause()),
     ]
 }
 

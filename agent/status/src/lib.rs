@@ -6,6 +6,7 @@
 
 pub mod carbon;
 pub(crate) mod estimates;
+mod events;
 pub(crate) mod forecast;
 #[cfg(test)]
 mod formats;

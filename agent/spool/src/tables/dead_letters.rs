@@ -1,5 +1,5 @@
-//! A spool's dead letters. They are a debugging aid and must not displace valid metrics, so they are bounded and the
-//! oldest are evicted first.
+//! A spool's dead letters. They are a debugging aid and must not displace valid metrics, so they are bounded. The
+//! oldest are evicted first, except that a sender with many dead letters does not displace those of the others.
 //!
 //! Some dead letters are valid lines whose producer has a receipt: those that a reader was not allowed to accept from a
 //! queue, and the skipped points of aggregates. Their dead letter is the only copy, so evicting it is a loss.
@@ -31,10 +31,42 @@ const REVIEW_FILE: &str = "dead-letters.reviewed";
 
 const INSERT_SQL: &str =
     "INSERT INTO reject (at_ms, input, sender, reason, line) VALUES (?1, ?2, ?3, ?4, ?5)";
-const DELETE_OLDEST_SQL: &str = "DELETE FROM reject WHERE id = (SELECT min(id) FROM reject)
-    RETURNING length(line), at_ms, CASE
-        WHEN reason = 'not_allowed' AND input IN ('queue', 'collect') OR reason GLOB 'aggregate_*' THEN line
-    END";
+/// The condition for a dead letter that is the only copy of valid lines.
+macro_rules! is_only_copy_sql {
+    () => {
+        "(reason = 'not_allowed' AND input IN ('queue', 'collect') OR reason GLOB 'aggregate_*')"
+    };
+}
+/// The sender of a dead letter. For a queue, the column names the message, so all queues count as one sender.
+macro_rules! source_sql {
+    () => {
+        "iif(input IN ('queue', 'collect'), input, sender)"
+    };
+}
+
+/// Of the 100 oldest dead letters, deletes the first with the most frequent sender and reason, or else the oldest.
+const EVICT_ONE_SQL: &str = concat!(
+    "DELETE FROM reject WHERE id = coalesce(
+        (SELECT min(id) FROM (SELECT id, input, sender, reason FROM reject ORDER BY id LIMIT 100) WHERE NOT ",
+    is_only_copy_sql!(),
+    " GROUP BY ",
+    source_sql!(),
+    ", reason HAVING count(*) > 1 ORDER BY count(*) DESC, min(id) LIMIT 1),
+        (SELECT min(id) FROM reject))
+    RETURNING length(line), at_ms, iif(",
+    is_only_copy_sql!(),
+    ", line, NULL)"
+);
+/// The latest dead letter of each sender and reason, for the latest three reasons of each sender.
+const LATEST_GROUPS_SQL: &str = concat!(
+    "SELECT id, at_ms, input, sender, reason, substr(line, 1, ?2), letters FROM (
+        SELECT max(id) AS id, count(*) AS letters,
+            row_number() OVER (PARTITION BY source ORDER BY max(id) DESC) AS recency
+        FROM (SELECT id, reason, ",
+    source_sql!(),
+    " AS source FROM reject) GROUP BY source, reason
+    ) JOIN reject USING (id) WHERE recency <= 3 ORDER BY id DESC LIMIT ?1"
+);
 const LATEST_FORBIDDEN_SQL: &str =
     "SELECT max(id) FROM reject WHERE reason = 'not_allowed' AND input IN ('queue', 'collect')";
 /// SQLite knows the length of a blob without reading it.
@@ -44,7 +76,7 @@ const COUNT_SQL: &str = "SELECT count(*), coalesce(sum(length(line)), 0) FROM re
 /// after the commit.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeadLetterStore {
-    rows: i64,
+    pub(crate) rows: i64,
     bytes: i64,
     max_bytes: i64,
     /// Dead letters evicted since startup.
@@ -124,7 +156,7 @@ impl DeadLetterStore {
         let mut loss = None;
         while self.rows > 1 && (self.rows > MAX_DEAD_LETTERS || self.bytes > self.max_bytes) {
             let (bytes, rejected_at, only_copy): (i64, WallTime, Option<Vec<u8>>) = db
-                .prepare_cached(DELETE_OLDEST_SQL)?
+                .prepare_cached(EVICT_ONE_SQL)?
                 .query_row([], |row| Ok((row.get(0)?, WallTime(row.get(1)?), row.get(2)?)))?;
             self.rows -= 1;
             self.bytes -= bytes;
@@ -140,14 +172,6 @@ impl DeadLetterStore {
         }
         Ok(loss)
     }
-}
-
-/// The number of dead letters. The oldest are deleted first, so their number follows from the
-/// highest and the lowest id.
-pub(crate) fn count_dead_letters(db: &Connection) -> Result<i64, rusqlite::Error> {
-    let sql = "SELECT (SELECT max(id) FROM reject) - (SELECT min(id) FROM reject) + 1";
-    let count: Option<i64> = db.prepare_cached(sql)?.query_row([], |row| row.get(0))?;
-    Ok(count.unwrap_or(0))
 }
 
 /// The latest valid lines from a queue that became a dead letter, which is their only copy.
@@ -210,21 +234,35 @@ pub struct DeadLetter {
     pub reason: String,
     /// The line. Bytes that are not UTF-8 are replaced.
     pub line: String,
-    /// The likely cause and its remedy, if they are not obvious from the reason.
+    /// The likely cause and its remedy, unless the reason is already a description.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<&'static str>,
 }
 
-/// The latest dead letters, newest first, with at most `max_line_bytes` bytes of each line.
-pub(crate) fn read_latest(
+/// The dead letters with the same sender and reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DeadLetterGroup {
+    /// The latest of them. A long line is shortened around its fault.
+    #[serde(flatten)]
+    pub latest: DeadLetter,
+    /// How many are stored.
+    pub count: i64,
+}
+
+/// At most `limit` groups of dead letters, newest first.
+pub(crate) fn read_latest_groups(
     db: &Connection,
-    count: usize,
-    max_line_bytes: usize,
-) -> Result<Vec<DeadLetter>, rusqlite::Error> {
-    let sql =
-        "SELECT id, at_ms, input, sender, reason, substr(line, 1, ?2) FROM reject ORDER BY id DESC LIMIT ?1";
-    db.prepare_cached(sql)?
-        .query_map([count, max_line_bytes], dead_letter_from_row)?
+    limit: usize,
+) -> Result<Vec<DeadLetterGroup>, rusqlite::Error> {
+    let group_from_row = |row: &Row<'_>| {
+        let mut latest = dead_letter_from_row(row)?;
+        latest.line = line::rejection_excerpt(&latest.reason, &latest.line);
+        Ok(DeadLetterGroup { latest, count: row.get(6)? })
+    };
+
+    // A longer dead letter is a whole message.
+    db.prepare_cached(LATEST_GROUPS_SQL)?
+        .query_map([limit, line::MAX_LINE_BYTES], group_from_row)?
         .collect()
 }
 

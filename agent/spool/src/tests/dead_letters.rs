@@ -46,6 +46,54 @@ fn dead_letters_never_fill_the_spool() {
 }
 
 #[test]
+fn a_noisy_sender_displaces_no_other_sender_from_the_spool_or_the_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
+    let quiet = NewDeadLetter {
+        reason: "value".into(),
+        line: format!("backup.{} 12ms", "x".repeat(3000)).into_bytes(),
+        ..dead_letter("quiet", 0)
+    };
+    append_dead_letters(&mut spool, vec![quiet; 2]);
+
+    for reason in ["a", "b", "c", "d"] {
+        let noise = NewDeadLetter { reason: reason.into(), ..dead_letter("noisy", 4000) };
+        append_dead_letters(&mut spool, vec![noise; 300]);
+    }
+
+    let groups = spool.latest_dead_letters(20).unwrap();
+    let listed: Vec<_> = groups
+        .iter()
+        .map(|group| (&*group.latest.sender, &*group.latest.reason))
+        .collect();
+    assert_eq!(listed, [("noisy", "d"), ("noisy", "c"), ("noisy", "b"), ("quiet", "value")]);
+    assert_eq!((groups[0].count, groups[3].count), (300, 2));
+
+    let DeadLetter { line, hint, .. } = &groups[3].latest;
+    assert!(line.starts_with("backup.") && line.ends_with("x 12ms") && line.len() < 200, "{line}");
+    assert!(hint.unwrap().contains("not a finite number"));
+    assert_eq!(spool.report().unwrap().dead_letters, stored_rows_and_bytes(&spool).0);
+}
+
+#[test]
+fn the_messages_of_a_queue_are_listed_as_one_sender() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(small_config(dir.path()), WallTime(0)).unwrap();
+    let from_message = |id| NewDeadLetter {
+        sender: LineSenderIdentity {
+            input: InputKind::Queue,
+            peer: format!("message {id}").into(),
+        },
+        ..dead_letter("", 10)
+    };
+    append_dead_letters(&mut spool, (0..30).map(from_message).collect());
+
+    let groups = spool.latest_dead_letters(20).unwrap();
+    assert_eq!(groups.len(), 1);
+    assert_eq!((&*groups[0].latest.sender, groups[0].count), ("message 29", 30));
+}
+
+#[test]
 fn the_bound_holds_after_a_restart_and_the_newest_dead_letter_always_stays() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();

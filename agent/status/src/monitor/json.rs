@@ -1,17 +1,25 @@
-//! The responses of the smaller JSON endpoints: history, dead letters and audit records.
+//! The responses of the JSON endpoints: status, history, dead letters and audit records.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use pipeline::delivery::UnverifiedRange;
 use serde::Serialize;
-use spool::{AuditRecords, ReadOnlySpool, Spool};
+use spool::{AuditRecords, ReadConsistency, ReadOnlySpool, Spool};
 
 use super::{NodeIdentity, NodeMonitor, StatusRenderError};
+use crate::NodeStatus;
+use crate::events::{self, OutageEvent};
 
-/// Limits for the recent dead letters on the web page.
 const MAX_LISTED_DEAD_LETTERS: usize = 20;
-const MAX_DEAD_LETTER_PREVIEW_BYTES: usize = 200;
+
+/// The content of `/status.json`.
+#[derive(Debug, Serialize)]
+struct StatusResponse {
+    #[serde(flatten)]
+    status: NodeStatus,
+    events: Vec<OutageEvent>,
+}
 
 /// The content of `/numbers.json`.
 #[derive(Debug, Serialize)]
@@ -24,6 +32,13 @@ struct AuditResponse {
 }
 
 impl NodeMonitor {
+    /// The current status, as JSON.
+    pub async fn status_json(&self) -> Result<Bytes, StatusRenderError> {
+        let status = self.read_status(ReadConsistency::Exact).await?;
+        let response = StatusResponse { events: events::from_status(&status), status };
+        Ok(serde_json::to_vec_pretty(&response)?.into())
+    }
+
     /// The recent history, as JSON.
     pub fn history_json(&self) -> Result<Bytes, StatusRenderError> {
         let history = self.lock_state().history.to_json(self.0.clock.read());
@@ -32,9 +47,7 @@ impl NodeMonitor {
 
     /// The latest dead letters, as JSON.
     pub async fn dead_letters_json(&self) -> Result<Bytes, StatusRenderError> {
-        let read = |spool: &mut Spool| {
-            spool.latest_dead_letters(MAX_LISTED_DEAD_LETTERS, MAX_DEAD_LETTER_PREVIEW_BYTES)
-        };
+        let read = |spool: &mut Spool| spool.latest_dead_letters(MAX_LISTED_DEAD_LETTERS);
         let dead_letters = self.0.spool.read(read).await?;
         encode_json(&dead_letters)
     }

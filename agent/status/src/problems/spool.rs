@@ -85,7 +85,7 @@ fn loss_problem(status: &NodeStatus, loss: &LossEntry) -> StatusProblem {
     let text = match loss.lines {
         0 => format!("may have lost metrics, count unknown ({cause})"),
         lines => format!(
-            "lost {} {} from {} ({cause})",
+            "lost {} {} from {} UTC ({cause})",
             format_lost_count(loss),
             if lines == 1 { "metric" } else { "metrics" },
             format_accepted_range(loss, &format_date(now))

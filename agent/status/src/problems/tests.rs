@@ -476,7 +476,7 @@ fn a_full_spool_comes_before_all_but_losses() {
     let older_loss = LossEntry { ended_ms: WallTime(NOW_MS - HOUR_MS), ..loss.clone() };
     status.losses = vec![loss, older_loss];
 
-    let loss_text = "link eu: lost 367,095 metrics from 07:02 to 07:09 (spool full, drop_oldest) | raise the spool's \
+    let loss_text = "link eu: lost 367,095 metrics from 07:02 to 07:09 UTC (spool full, drop_oldest) | raise the spool's \
                 `max_size`, and fix the link that is behind";
     assert_problems(
         status,

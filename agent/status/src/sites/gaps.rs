@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use forwarder::{TimeRange, WallTime};
+use forwarder::{RoundedDuration, TimeRange, WallTime};
 use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,16 @@ impl DeliveryGap {
     /// When the site was current again. `None` while the gap is open.
     pub fn closed_at(&self) -> Option<WallTime> {
         self.filled_ms.or(self.resumed_ms)
+    }
+
+    /// Explains why a permanent gap was never filled.
+    pub fn describe_permanent_cause(&self) -> String {
+        let downtime = Duration::from_secs(self.downtime_seconds);
+        let mut explanation = format!("the agent was down for {}", RoundedDuration(downtime));
+        if self.last_ms.since(self.first_ms).saturating_sub(downtime) >= LATE_THRESHOLD {
+            explanation += "; the rest came late";
+        }
+        explanation
     }
 }
 

@@ -8,6 +8,7 @@ use line::InputKind;
 use serde::Serialize;
 use topology::text::truncate;
 
+use crate::events::{self, OutageEvent};
 use crate::next_hop::NextHopKind;
 use crate::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
 use crate::{LinkStatusView, NodeKind, NodeStatus, network};
@@ -32,6 +33,7 @@ pub(super) struct SurveyedNodeSummary {
     pub(super) problems: Vec<StatusProblem>,
     pub(super) producers: Vec<ProducerSummary>,
     pub(super) edges: Vec<Edge>,
+    pub(super) events: Vec<OutageEvent>,
 }
 
 /// A node's statistics. Ages are measured by the node's own clock.
@@ -103,6 +105,7 @@ impl SurveyedNodeSummary {
             problems: worst_problems(status),
             producers: top_producers(status),
             edges: bounded_edges(status),
+            events: events::from_status(status),
         }
     }
 }

@@ -33,6 +33,7 @@ use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
 use crate::estimates::SpoolEstimate;
+use crate::events::{self, OutageEvent};
 use crate::problems::{
     Component, DeliveryGraph, ProblemKind, ProblemSubject, Severity, StatusProblem, attribute,
     group_late_sites,
@@ -70,6 +71,8 @@ pub struct MeshOverview {
     pub databases: Vec<MeshDatabaseView>,
     /// The links between the components.
     pub edges: Vec<MeshEdgeView>,
+    /// The latest outages and losses that the responding nodes have recorded, newest first.
+    events: Vec<OutageEvent>,
     /// The top producers across all responding agents, largest first.
     producers: Vec<ProducerSummary>,
 }
@@ -271,6 +274,7 @@ impl MeshOverview {
             databases: databases::database_views(&nodes, &ratings),
             edges: edges::edge_views(&nodes, &graph, &ratings),
             nodes,
+            events: latest_events(&results),
             producers: top_producers(results),
         }
     }
@@ -338,6 +342,11 @@ fn sort_worst_first(nodes: &mut [MeshNodeView], problems: &[MeshProblem]) {
         let has_remark = node.has_responded && !node.description.is_empty();
         (node.level, node.impact.is_affected, first_mention, !has_remark)
     });
+}
+
+fn latest_events(results: &SurveyResults<'_>) -> Vec<OutageEvent> {
+    let summaries = results.nodes.values().filter_map(|node| node.response.as_ref().ok());
+    events::merge(summaries.flat_map(|summary| summary.events.iter().cloned()))
 }
 
 /// The producers with the highest rates in the whole mesh, largest first.

@@ -141,6 +141,26 @@ fn dead_consumers_come_before_everything_else() {
 }
 
 #[test]
+fn past_outages_and_losses_of_all_nodes_are_listed_once() {
+    let roster = roster();
+    let mut results = healthy_results(&roster);
+    let downtimes = json!([{ "node": "us", "first_ms": 10, "last_ms": 20 }]);
+    let outages = json!([{ "link": "mq", "state": "down", "began_ms": 30, "ended_ms": 40, "drained_ms": 50, "waited_lines": 9 }]);
+    record_status(&mut results, "us", json!({ "downtimes": downtimes, "outages": outages }));
+    record_status(&mut results, "one", json!({ "downtimes": downtimes }));
+
+    let overview = MeshOverview::from_results("m", results, WallTime(NOW_MS));
+
+    assert_eq!(
+        json!(overview.events),
+        json!([
+            { "first_ms": 30, "last_ms": 40, "is_loss": false, "text": "link mq of us was down; peak backlog 9 metrics" },
+            { "first_ms": 10, "last_ms": 20, "is_loss": true, "text": "agent us was not running" },
+        ])
+    );
+}
+
+#[test]
 fn a_node_does_not_die_when_somebody_opens_the_page() {
     let roster = roster();
     let minutes_dead = |minutes_unwatched: i64, peer_status: Value| {

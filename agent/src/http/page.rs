@@ -10,7 +10,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The URL path, content type and content of each file.
-const STATIC_FILES: [(&str, &str, &str); 18] = [
+const STATIC_FILES: [(&str, &str, &str); 20] = [
     ("/", HTML, include_str!("page/page.html")),
     ("/mesh", HTML, include_str!("page/mesh.html")),
     ("/page/mesh.css", CSS, include_str!("page/mesh.css")),
@@ -28,6 +28,8 @@ const STATIC_FILES: [(&str, &str, &str); 18] = [
     ("/page/history.js", JAVASCRIPT, include_str!("page/history.js")),
     ("/page/lists.js", JAVASCRIPT, include_str!("page/lists.js")),
     ("/page/picture.js", JAVASCRIPT, include_str!("page/picture.js")),
+    ("/page/sites.js", JAVASCRIPT, include_str!("page/sites.js")),
+    ("/page/names.js", JAVASCRIPT, include_str!("page/names.js")),
     ("/page/words.js", JAVASCRIPT, include_str!("page/words.js")),
 ];
 
@@ -58,6 +60,6 @@ mod tests {
     #[test]
     fn the_page_is_small() {
         let bytes: usize = STATIC_FILES.iter().map(|(.., text)| text.len()).sum();
-        assert!(bytes < 100 * 1024, "{bytes}");
+        assert!(bytes < 110 * 1024, "{bytes}");
     }
 }

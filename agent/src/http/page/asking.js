@@ -36,7 +36,7 @@ export async function keepAsking(refresh, patience) {
     // A hidden page does not poll, so the node is not at fault.
     const fault = document.hidden && failure == null ? "has not been polled" : "has not responded";
     document.title = `${name} ${fault} · Packetboat`;
-    const since = known ? ` since ${second(known.now_ms)} UTC` : "";
+    const since = known ? ` since ${second(known.now_ms)}` : "";
     const lasted = known ? `, for ${duration(Date.now() - knownAt)}` : "";
     show(
       at("silence"),

@@ -3,57 +3,57 @@
 
 import { LEVELS, grouped, isBroken, isTrouble } from "./graph.js";
 import { MARKS } from "./lists.js";
-import { brief, capacity, count, duration, plain, rate } from "./words.js";
-
-/** Longer names are truncated in the middle. */
-const NAME_CHARS_MAX = 22;
+import { shortener } from "./names.js";
+import { accuracyOf, brief, capacity, count, duration, plain, rate } from "./words.js";
 
 /** Labels a collapsed graph: each box and arrow gets two `lines` and a `hint`, and each group a `title`. */
 export function captioned({ groups, arrows }) {
   const fetched = new Set(arrows.filter(({ isFetch }) => isFetch).map(({ from }) => from));
-  const databaseCount = groups.flatMap(({ members }) => members).filter(({ isDatabase }) => isDatabase).length;
+  const places = groups.flatMap(({ members }) => members);
+  const databaseCount = places.filter(({ isDatabase }) => isDatabase).length;
+  const short = shortener([...places, ...groups].map(({ name }) => name));
   for (const group of groups) {
-    group.title = titleOf(group);
-    for (const box of group.boxes) Object.assign(box, ofBox(box, fetched.has(box), databaseCount));
+    group.title = titleOf(group, short);
+    for (const box of group.boxes) Object.assign(box, ofBox(box, fetched.has(box), databaseCount, short));
   }
   for (const arrow of arrows) Object.assign(arrow, ofArrow(arrow));
   return { groups, arrows };
 }
 
-function titleOf({ name, members, canFold, isOpen }) {
+function titleOf({ name, members, canFold, isOpen }, short) {
   const troubles = [...grouped(members.filter(isTrouble), ({ level }) => level)].map(([level, all]) => ` ${MARKS[level]} ${all.length}`);
   return canFold ? `${isOpen ? "−" : "+"} ${short(name)} (${members.length})${troubles.join("")}` : short(name);
 }
 
-/** A small `aside` may follow the first line, and a large `figure` the second. */
-function ofBox({ members, level }, isFetched, databaseCount) {
+/** A small `aside` may follow the first line, and a large `figure` and a small `tail` the second. */
+function ofBox({ members, level }, isFetched, databaseCount, short) {
   const [{ name, kind, what, isDatabase, estimate }] = members;
   const conditions = new Set(members.map(({ condition }) => condition));
   const state = conditions.size === 1 ? members[0].condition : level;
   const remark = state !== "ok" && (level === "ok" ? state : `${MARKS[level]} ${state}`);
-  // The backlog is shown on the arrow, unless the next hop pulls it or the node reports no links.
-  const backlog = (isFetched || members.every(({ links }) => links.length === 0)) && backlogOf(members);
+  const backlog = joined(siteBacklogOf(members), queuedIn(members, isFetched));
   const isAlone = members.length === 1;
   const title = isAlone ? short(name) : `${count(members.length)} ${isDatabase ? "databases" : `${kind}s`}`;
   const hint = isAlone ? plain(joined(name, kind, remark && state, what)) : joined(title, remark && state, "collapsed");
   const figure = completeOf(members);
   if (level === "affected") {
     const causes = [...new Set(members.map(({ cause_text }) => plain(cause_text)))];
-    const cause = causes.length > 1 ? `${causes.length} faults` : shortCause(members[0], databaseCount);
+    const cause = causes.length > 1 ? `${causes.length} faults` : shortCause(members[0], databaseCount, short);
     return {
       lines: [title, `${MARKS.affected} affected by ${cause}`],
-      aside: joined(figure && `delivered ${figure}`, backlog),
+      aside: joined(backlog, isAlone && estimate && timeLeftOf(estimate)),
+      tail: figure && `delivered ${figure}`,
       hint: joined(isAlone ? plain(name) : title, isAlone ? kind : "collapsed", `affected by ${causes.join(", ")}`),
     };
   }
-  if (isAlone && estimate) return { lines: [title, timeLeftOf(estimate)], aside: remark, hint };
-  if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog) || capacityOf(members), figure, hint };
+  if (isAlone && estimate) return { lines: [title, joined(backlog, timeLeftOf(estimate))], aside: remark, hint };
+  if (figure) return { lines: [title, "delivered"], aside: joined(remark, backlog), figure, tail: !remark && capacityOf(members), hint };
   const details = joined(isAlone && isDatabase && remark && kind, remark || (isAlone ? kind : "collapsed"), backlog);
-  return { lines: [title, details], aside: !remark && !backlog && capacityOf(members), hint };
+  return { lines: [title, details], aside: !remark && capacityOf(members), hint };
 }
 
 /** The name of a cause, short enough for a box. The only database of a mesh needs no address. */
-function shortCause({ cause, cause_text }, databaseCount) {
+function shortCause({ cause, cause_text }, databaseCount, short) {
   if (cause.kind === "path") return cause.to == null ? `path beyond ${short(cause.name)}` : `path to ${short(cause.to)}`;
   if (cause.kind === "database" && databaseCount === 1) return short(cause_text.replace(cause.name, "").trim() || cause.name);
   return short(cause.kind === "mesh" ? cause_text : cause.name);
@@ -71,22 +71,31 @@ function capacityOf(members) {
   return seconds.length > 0 && `would last ${capacity(Math.min(...seconds))}`;
 }
 
-/** The `~` marks an estimate. */
-function timeLeftOf({ waiting_metrics, full_seconds }) {
-  const waiting = `~${brief(waiting_metrics)} waiting`;
-  if (full_seconds == null) return waiting;
-  if (full_seconds === 0) return joined(waiting, "probably full");
+/** The estimated time until the spool of a site that cannot be heard is full. */
+function timeLeftOf({ full_seconds }) {
+  if (full_seconds == null) return null;
+  if (full_seconds === 0) return "probably full";
 
   const time = capacity(full_seconds);
-  return joined(waiting, time.startsWith("over") ? `lasts ${time}` : `full in ~${time}`);
+  return time.startsWith("over") ? `lasts ${time}` : `full in ~${time}`;
 }
 
-function backlogOf(members) {
-  if (members.length === 1 && members[0].estimate) return timeLeftOf(members[0].estimate);
-  const metrics = sum(members, "waiting_metrics");
-  const messages = sum(members.flatMap(({ queues }) => queues), "messages");
-  const bound = members.some(({ waiting_metrics }) => waiting_metrics == null) ? "≥" : "";
-  return (metrics > 0 && `${bound}${brief(metrics)} waiting`) || (messages > 0 && `${brief(messages)} queued`);
+/** What the sites among `members` have accepted and is not yet in the database. A relay need not be a site. */
+function siteBacklogOf(members) {
+  const sites = members.filter(({ kind, isRelay, backlog }) => kind === "agent" && (!isRelay || backlog?.metrics > 0));
+  const backlogs = sites.map(({ backlog }) => backlog).filter(Boolean);
+  if (sites.length === 0) return null;
+  if (backlogs.length === 0) return "backlog unknown";
+
+  const accuracy = backlogs.length < sites.length ? "≥" : (backlogs.map(accuracyOf).find(Boolean) ?? "");
+  return `${accuracy}${brief(sum(backlogs, "metrics"))} ${members.some(({ isRelay }) => isRelay) ? "own " : ""}waiting`;
+}
+
+/** The messages in a broker, or the metrics in a relay whose arrows have no link that would report them. */
+function queuedIn(members, isFetched) {
+  const relays = members.filter(({ isRelay, links }) => isRelay && (isFetched || links.length === 0));
+  const queued = sum(relays, "waiting_metrics") + sum(members.flatMap(({ queues }) => queues), "messages");
+  return queued > 0 && `${brief(queued)} queued`;
 }
 
 function ofArrow({ from, to, ways }) {
@@ -96,7 +105,8 @@ function ofArrow({ from, to, ways }) {
   const perSecond = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
   const flow = links.length > 0 && (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
   const bound = ways.some((way) => way.links.length === 0) ? "≥" : "";
-  const backlog = links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} waiting`;
+  const isInBox = from.members.every(({ hasOneBacklog }) => hasOneBacklog);
+  const backlog = !isInBox && links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} waiting`;
   const note = links.some(isFailover) && "failover";
   const lines = level === "ok" && state === "up" ? [joined(state, flow), joined(backlog, note)] : [joined(state, note), joined(flow, backlog)];
   const cause = level === "affected" && ways.find(({ rating }) => rating?.affected).rating.cause_text;
@@ -153,9 +163,3 @@ export function tally(nodes) {
 const sum = (all, key) => all.reduce((total, it) => total + (it[key] ?? 0), 0);
 
 const joined = (...parts) => parts.filter(Boolean).join(" · ");
-
-function short(name) {
-  const chars = [...plain(name)];
-  const half = NAME_CHARS_MAX / 2;
-  return (chars.length > NAME_CHARS_MAX ? [...chars.slice(0, half), "…", ...chars.slice(1 - half)] : chars).join("");
-}

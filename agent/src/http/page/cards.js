@@ -3,7 +3,7 @@
 import { html } from "./elements.js";
 import { isBroken } from "./graph.js";
 import { mark } from "./lists.js";
-import { capacity, count, duration, plain, rate } from "./words.js";
+import { accuracyOf, capacity, count, duration, plain, rate } from "./words.js";
 
 /** A backlog that drains in less than this many seconds is treated as in transit. */
 const ON_THEIR_WAY = 60;
@@ -11,7 +11,7 @@ const ON_THEIR_WAY = 60;
 /** The card of a node. */
 export function card(node) {
   const { kind, region, level, condition, what, links, queues, draining_since_ms } = node;
-  const notes = [kind, region, node.version, draining_since_ms != null && condition !== "draining" && "draining", node.waiting_metrics === 0 && !node.unacknowledged_metrics && "no backlog"];
+  const notes = [kind, region, node.version, draining_since_ms != null && condition !== "draining" && "draining"];
   return html(
     "div",
     { class: `card ${level}` },
@@ -20,9 +20,9 @@ export function card(node) {
     causeOf(node),
     node.complete.slice(0, 1).map(completeUntil),
     what && level !== "affected" ? html("p", { class: "what" }, plain(what)) : null,
-    figures(node.estimate ? ofEstimate(node.estimate) : { ...ofSpool(node), ...ofNetwork(node) }),
+    figures({ ...ofBacklog(node), ...(node.estimate ? ofEstimate(node.estimate) : { ...ofSpool(node), ...ofNetwork(node) }) }),
     queues.map(queue),
-    html("ul", { class: "links" }, links.length > 0 ? links.map(link) : planned(node)),
+    html("ul", { class: "links" }, links.length > 0 ? links.map((it) => link(node.hasOneBacklog ? { ...it, waiting_metrics: null } : it)) : planned(node)),
   );
 }
 
@@ -56,14 +56,24 @@ function completeUntil({ database, behind_seconds, waits_for }) {
   return html("p", { class: "complete" }, `delivered to ${plain(database)} until `, html("b", {}, age), waits_for ? plain(waits_for) : null);
 }
 
-function ofSpool({ waiting_metrics, unacknowledged_metrics, oldest_seconds, full_seconds, holds_seconds }) {
-  const time = (seconds) => (seconds == null ? null : duration(seconds * 1000));
-  const some = (metrics) => (metrics > 0 ? count(metrics) : null);
+/** What a site has accepted and is not yet in the database. */
+function ofBacklog({ kind, isRelay, backlog }) {
+  if (kind !== "agent") return {};
+  const title = isRelay ? "own metrics waiting" : "waiting";
+  if (backlog == null) return { [title]: "unknown" };
+
+  const accuracy = accuracyOf(backlog);
   return {
-    waiting: some(waiting_metrics),
-    unacknowledged: some(unacknowledged_metrics),
-    oldest: time(oldest_seconds),
-    "full in": time(full_seconds),
+    [accuracy ? `${title} (estimated)` : title]: accuracy + count(backlog.metrics),
+    oldest: backlog.metrics > 0 ? accuracy + duration(backlog.oldest_seconds * 1000) : null,
+    accepts: accuracy + rate(backlog.metrics_per_second),
+  };
+}
+
+function ofSpool({ isRelay, waiting_metrics, full_seconds, holds_seconds }) {
+  return {
+    queued: isRelay && waiting_metrics > 0 ? count(waiting_metrics) : null,
+    "full in": full_seconds == null ? null : capacity(full_seconds),
     "would last": full_seconds == null && holds_seconds != null ? capacity(holds_seconds) : null,
   };
 }
@@ -78,8 +88,8 @@ function ofNetwork({ round_trip_ms, retransmission_ratio }) {
   };
 }
 
-function ofEstimate({ waiting_metrics, full_seconds }) {
-  return { "waiting (estimated)": count(waiting_metrics), "full in (estimated)": full_seconds == null ? null : capacity(full_seconds) };
+function ofEstimate({ full_seconds }) {
+  return { "full in (estimated)": full_seconds == null ? null : capacity(full_seconds) };
 }
 
 function queue({ name, messages, consumers }) {

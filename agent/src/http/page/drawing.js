@@ -72,7 +72,7 @@ function arrow({ level, isFetch, lines, hint, path, x, y }) {
 
 const behind = (style, text) => (text ? svg("tspan", { class: style }, ` ${text}`) : null);
 
-function box({ id, groupId, level, members, lines, aside, figure, hint, x, y, width, height }) {
+function box({ id, groupId, level, members, lines, aside, figure, tail, hint, x, y, width, height }) {
   const [isShared, { isDatabase }] = [members.length > 1, members[0]];
   const outline = (shift) => svg("rect", { x: x + shift, y: y + shift, width, height, rx: isDatabase ? 14 : 2 });
   return svg(
@@ -82,6 +82,6 @@ function box({ id, groupId, level, members, lines, aside, figure, hint, x, y, wi
     isShared ? outline(3) : null,
     outline(0),
     svg("text", { x: x + 8, y: y + height / 2 - 4 }, svg("tspan", { class: "name" }, lines[0]), behind("aside", aside)),
-    svg("text", { class: "note", x: x + 8, y: y + height / 2 + 13 }, lines[1], behind("largest", figure)),
+    svg("text", { class: "note", x: x + 8, y: y + height / 2 + 13 }, lines[1], behind("largest", figure), behind("aside", tail && `· ${tail}`)),
   );
 }

@@ -28,7 +28,17 @@ export function graphOf({ nodes, databases, edges }) {
   const all = [...places.values()];
   setColumns(all, ways);
   setRatings(ways, edges);
+  setRelays(all, ways);
   return { places: all, ways };
+}
+
+/** A relay also holds the metrics of other sites. Only a site with one link has the same backlog as that link. */
+function setRelays(places, ways) {
+  const receivers = new Set(ways.map(({ to }) => to));
+  for (const place of places) {
+    place.isRelay = receivers.has(place);
+    place.hasOneBacklog = place.backlog != null && !place.isRelay && place.links.length <= 1;
+  }
 }
 
 /** Gives each way the survey's `rating` of its edge, if there is one. */

@@ -1,7 +1,7 @@
 // Draws the recent history: one small graph per metric, all with the same time axis.
 
 import { html, svg } from "./elements.js";
-import { brief, count, moment, plain, rate, size } from "./words.js";
+import { brief, count, minute, plain, rate, size } from "./words.js";
 
 const MINUTE = 60_000;
 /** Candidate intervals between axis labels, in minutes. */
@@ -15,42 +15,49 @@ const [WIDTH, HEIGHT] = [1000, 100];
 const TICKS = [0, 0.5, 1];
 const [MIB, GIB] = [2 ** 20, 2 ** 30];
 
-/** The last `minutes` of a `/history.json`. `cursor`, from 0 to 1, selects the time whose values are displayed. */
-export function timeOf({ points }, minutes, cursor) {
-  const until = points.at(-1)[0];
+/** The `minutes` of a `/history.json` before a `/status.json`. `cursor`, from 0 to 1, selects the time whose values are displayed. */
+export function timeOf({ points }, { now_ms: until }, minutes, cursor) {
   const from = Math.max(until - minutes * MINUTE, points[0][0]);
   return { from, until, at: from + cursor * (until - from) };
 }
 
-/** The graphs for a `/history.json` and a `/status.json`. */
+/** The graphs for a `/history.json`. They end with the values of a `/status.json`, which the rest of the page shows. */
 export function graphs({ links, points }, status, time) {
+  const { spool, now_ms } = status;
   // A link that was added later has no older values.
   const column = (number) => points.map((point) => [point[0], point[number] ?? 0]);
-  const [received, sent] = [rates(column(1)), rates(column(2))];
+  const endingWith = (current, values) => [...values.filter(([ms]) => ms < now_ms), [now_ms, current]];
+  const isSending = ({ name }) => status.kind === "consumer" || spool.links.some((it) => it.name === name);
+  const sentNow = status.links.filter(isSending).reduce((total, link) => total + link.confirmed_per_second, 0);
+  // Subscribers have no link that would report their rate.
+  const hasSubscribers = spool.links.some(({ name, is_configured }) => is_configured && !status.links.some((it) => it.name === name));
+  const [receivedRates, sentRates] = [rates(column(1)), rates(column(2))];
+  const received = endingWith(receivedRates.at(-1)[1], receivedRates);
+  const sent = endingWith(hasSubscribers ? sentRates.at(-1)[1] : sentNow, sentRates);
   if (status.kind === "consumer") {
     return graph({ title: "sent", values: sent, format: rate, bands: troubles(status.name, status) }, time);
   }
+
   // One minute's worth of metrics is a small backlog, and should look small.
   const small = 60 * Math.max(...received.map(([, value]) => value));
-  const backlog = (link, number) => ({
-    title: `waiting for ${plain(link)}`,
-    values: column(4 + number),
+  const backlog = ({ name, waiting_metrics }) => ({
+    title: `waiting for ${plain(name)}`,
+    values: endingWith(waiting_metrics, links.includes(name) ? column(4 + links.indexOf(name)) : []),
     format: count,
     least: small,
-    bands: troubles(link, status),
+    bands: troubles(name, status),
   });
+  const fileSizes = endingWith(spool.used_bytes + spool.wal_bytes, column(3));
   return [
-    ...links.map(backlog).filter((_, number) => isUsed(links[number], status)),
+    ...spool.links.filter(isUsed).map(backlog),
     { title: "received", values: received, format: rate },
     { title: "sent", values: sent, format: rate },
-    { title: "spool file, including held metrics", values: column(3), format: size, least: status.spool.limit_bytes / 10 },
+    { title: "spool file, including held metrics", values: fileSizes, format: size, least: spool.limit_bytes / 10 },
   ].map((it) => graph(it, time));
 }
 
-/** Whether this link is in the topology or still has a backlog. */
-function isUsed(link, { spool }) {
-  return spool.links.some((it) => it.name === link && (it.is_configured || it.backlog.lines > 0));
-}
+/** Whether a link of the spool is in the topology or still has metrics to deliver. */
+export const isUsed = ({ is_configured, backlog, waiting_metrics }) => is_configured || backlog.lines > 0 || waiting_metrics > 0;
 
 /** Converts cumulative totals to per-second rates. */
 function rates(totals) {
@@ -62,11 +69,11 @@ function rates(totals) {
   });
 }
 
-/** The time ranges of a link's outages and losses. */
+/** The time ranges of a link's outages and losses. An outage knows its `peak` backlog, which may lie between two points. */
 function troubles(link, { outages, losses, now_ms }) {
   const isHere = (it) => it.link === link;
   return [
-    ...outages.filter(isHere).map((it) => ({ kind: "outage", from: it.began_ms, until: it.ended_ms ?? now_ms })),
+    ...outages.filter(isHere).map((it) => ({ kind: "outage", from: it.began_ms, until: it.ended_ms ?? now_ms, peak: it.waited_lines })),
     ...losses.filter(isHere).map((it) => ({ kind: "loss", from: it.began_ms, until: it.ended_ms })),
   ];
 }
@@ -84,7 +91,8 @@ function scaleOf(highest, format) {
 /** One graph. Its scale reaches to the highest value, and at least to `least`. */
 function graph({ title, values, format, least = 0, bands = [] }, time) {
   const seen = values.filter(([ms]) => ms >= time.from && ms <= time.until);
-  const peak = Math.max(0, ...seen.map(([, value]) => value));
+  const seenBands = bands.filter(({ from, until }) => until >= time.from && from <= time.until);
+  const peak = Math.max(0, ...seen.map(([, value]) => value), ...seenBands.map((it) => it.peak ?? 0));
   const [, value] = seen.findLast(([ms]) => ms <= time.at) ?? seen[0] ?? [0, 0];
   const { top, label } = scaleOf(Math.max(peak, least), format);
   const height = (tick) => `${100 * (1 - tick)}%`;
@@ -93,7 +101,7 @@ function graph({ title, values, format, least = 0, bands = [] }, time) {
   const plot = svg(
     "svg",
     { class: "plot", role: "img", "aria-label": `${title}: ${format(value)}, at most ${format(peak)}` },
-    bands.filter(({ from, until }) => until >= time.from && from <= time.until).map((it) => band(it, time)),
+    seenBands.map((it) => band(it, time)),
     seen.length > 0 ? curve(seen, top, time) : null,
     TICKS.slice(1).map((tick) => svg("line", { class: "grid", x2: "100%", y1: height(tick), y2: height(tick) })),
     time.at < time.until ? cursor : null,
@@ -139,7 +147,7 @@ function axis({ from, until }, percent) {
   const step = MINUTE * (STEPS.find((it) => minutes / it <= LABELS_MAX) ?? STEPS.at(-1));
   const labels = [];
   for (let ms = Math.ceil(from / step) * step; ms <= until; ms += step) {
-    labels.push(svg("text", { x: percent(ms), y: "80%" }, moment(ms, ms)));
+    labels.push(svg("text", { x: percent(ms), y: "80%" }, minute(ms, ms)));
   }
   return svg("svg", { class: "axis", "aria-hidden": "true" }, labels);
 }

@@ -163,6 +163,6 @@ const inFlowOrder = (groups) => groups.toSorted((one, other) => firstColumn(one)
 /** East Asian characters and emoji are about twice as wide. */
 const widthOf = (text, char) => Math.ceil(char * (text.length + (text.match(/[\u2e80-\ud7ff\uff00-\uff60]/g)?.length ?? 0)));
 const widthBehind = (text, char) => (text ? widthOf(` ${text}`, char) : 0);
-const boxWidth = ({ lines: [name, note], aside, figure }) =>
-  Math.max(80, widthOf(name, NAME_CHAR) + widthBehind(aside, NOTE_CHAR), widthOf(note, NOTE_CHAR) + widthBehind(figure, FIGURE_CHAR)) + 2 * PADDING;
+const boxWidth = ({ lines: [name, note], aside, figure, tail }) =>
+  Math.max(80, widthOf(name, NAME_CHAR) + widthBehind(aside, NOTE_CHAR), widthOf(note, NOTE_CHAR) + widthBehind(figure, FIGURE_CHAR) + widthBehind(tail && `· ${tail}`, NOTE_CHAR)) + 2 * PADDING;
 const labelWidth = ({ lines }) => most(lines, (line) => widthOf(line, NOTE_CHAR)) + 2.5 * PADDING;

@@ -1,9 +1,8 @@
 // Renders the lists of problems, producers, outages and losses, and dead letters.
 
 import { html } from "./elements.js";
-import { count, counted, duration, moment, plain, rate } from "./words.js";
+import { count, duration, moment, period, plain, rate } from "./words.js";
 
-const EVENTS_MAX = 20;
 /** A cause lists this many consequences or affected components, and counts the others. */
 const EFFECTS_MAX = 8;
 export const MARKS = { critical: "✕", warning: "▲", affected: "↳", info: "i", unknown: "?", ok: "✓" };
@@ -59,44 +58,35 @@ export function producers(all) {
   return [html("h2", {}, "Top producers"), html("ol", {}, all.map(row))];
 }
 
-/** Outages and losses, the latest first. */
-export function events({ outages, losses, downtimes = [], now_ms }) {
-  const outage = ({ link, state, began_ms, ended_ms, waited_lines }) => {
-    const lasted = ended_ms == null ? `is ${state}` : `was ${state} for ${duration(ended_ms - began_ms)}`;
-    const waited = waited_lines > 0 ? `; peak backlog ${counted(waited_lines, "metric")}` : "";
-    return { began_ms, text: `${link ? `link ${link}` : "the agent"} ${lasted}${waited}` };
+/** The latest outages and losses of a node or a mesh. */
+export function events({ events, now_ms }) {
+  const row = ({ first_ms, last_ms, is_loss, text }) => {
+    const lasted = first_ms > 0 && last_ms - first_ms >= 1000 ? ` (${duration(last_ms - first_ms)})` : "";
+    return html("li", { class: is_loss ? "lost" : null }, html("time", {}, period(first_ms, last_ms, now_ms), lasted), " ", is_loss ? [mark("warning"), " "] : null, plain(text));
   };
-  const loss = ({ link, reason, began_ms, lines }) => {
-    const loser = link ? `link ${link}` : "the node";
-    const lost = lines > 0 ? counted(lines, "metric") : "an unknown number of metrics";
-    return { began_ms, text: `${loser} lost ${lost}: ${reason.replaceAll("_", " ")}` };
-  };
-  const downtime = ({ node, first_ms, last_ms }) => ({ began_ms: first_ms, text: `agent ${node} was not running for ${duration(last_ms - first_ms)}` });
-  const all = [...outages.map(outage), ...downtimes.map(downtime), ...losses.map(loss)].sort((one, other) => other.began_ms - one.began_ms);
-  const row = ({ began_ms, text }) =>
-    html("li", {}, html("time", {}, began_ms ? moment(began_ms, now_ms) : "earlier"), " ", plain(text));
-  return [
-    html("h2", {}, "Outages and losses"),
-    all.length === 0 ? html("p", {}, "none on record") : html("ol", {}, all.slice(0, EVENTS_MAX).map(row)),
-    all.length > EVENTS_MAX ? html("p", {}, html("code", {}, "packetboat outages"), " lists the older ones") : null,
-  ];
+  const list = [html("ol", {}, events.map(row)), html("p", {}, html("small", {}, html("code", {}, "packetboat outages"), " lists a node's whole history."))];
+  return [html("h2", {}, "Outages and losses"), events.length === 0 ? html("p", {}, "none on record") : list];
 }
 
-/** The most recently rejected lines. */
+/** The latest rejected line of each sender and reason. */
 export function deadLetters(letters, { spool, now_ms }) {
-  const row = ({ at_ms, input, sender, reason, line, hint }) =>
+  const row = ({ at_ms, input, sender, reason, line, hint, count: lines }) =>
     html(
       "li",
       {},
-      html("time", {}, moment(at_ms, now_ms)),
-      ` ${plain(sender)} over ${plain(input)}: ${plain(reason).replaceAll("_", " ")} `,
+      html("p", {}, html("time", {}, moment(at_ms, now_ms)), " ", html("b", {}, plain(sender)), " ", html("small", {}, `over ${plain(input)}, ${count(lines)} like this`)),
       html("code", {}, plain(line)),
-      hint ? ` (${plain(hint)})` : null,
+      html("p", {}, withCommands(sentence(hint ?? reason))),
     );
-  const kept = `${counted(spool.rejects, "rejected line")} stored. Most recent, truncated to 200 bytes:`;
-  return [
-    html("h2", {}, "Dead letters"),
-    html("p", {}, letters.length === 0 ? "no rejected lines" : kept),
-    html("ol", {}, letters.map(row)),
-  ];
+  const stored = [`${count(spool.rejects)} stored. These are the latest per sender and reason; `, html("code", {}, "packetboat spool dead-letters"), " prints all."];
+  return [html("h2", {}, "Rejected lines"), letters.length === 0 ? html("p", {}, "none on record") : [html("ol", {}, letters.map(row)), html("p", {}, html("small", {}, stored))]];
+}
+
+const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+
+/** A button that expands or collapses a `list` of `total` items, which has `shown` items while it is collapsed. */
+export function moreButton(list, total, shown, isExpanded) {
+  if (total <= shown) return null;
+  const text = isExpanded ? `show only the worst ${shown}` : `${count(total)} ${list} in total: show more`;
+  return html("button", { type: "button", value: list, "aria-expanded": isExpanded }, text);
 }

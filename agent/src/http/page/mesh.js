@@ -7,7 +7,7 @@ import { drawing } from "./drawing.js";
 import { at, html, show } from "./elements.js";
 import { fold } from "./folding.js";
 import { graphOf, isBroken, isTrouble, withImpact } from "./graph.js";
-import { problems, producers } from "./lists.js";
+import { events, moreButton, problems, producers } from "./lists.js";
 import { count, plain, second } from "./words.js";
 
 /** A survey takes up to 10 s, and may be delayed by 3 s. */
@@ -31,9 +31,10 @@ function showAll() {
   const faultyPaths = mesh.edges.filter((edge) => isTrouble(edge) && !edge.affected);
   show(at("identity"), tally([...graph.places, ...faultyPaths]));
   show(at("other"), `seen from ${plain(mesh.seen_from)}`);
-  show(at("time"), `packetboat ${plain(mesh.version)} (${plain(mesh.revision)}), ${second(now_ms)} UTC`);
+  show(at("time"), `packetboat ${plain(mesh.version)} (${plain(mesh.revision)}), ${second(now_ms)}`);
   show(at("problems"), problem_count > 0 ? [problems({ problems: first("problems"), now_ms }), more("problems", problem_count)] : calm(nodes));
-  show(at("nodes"), html("div", { class: "cards" }, first("nodes").map(card)), more("nodes", nodes.length));
+  show(at("nodes"), html("div", { class: "cards" }, first("nodes").map((node) => card(graph.places.find(({ id }) => id === `node ${node.name}`)))), more("nodes", nodes.length));
+  show(at("events"), events(mesh));
   show(at("producers"), producers(mesh.producers));
   showDrawing();
   showCard();
@@ -59,11 +60,7 @@ function showCard() {
 
 const first = (list) => (whole.has(list) ? mesh[list] : mesh[list].slice(0, FIRST[list]));
 
-function more(list, all) {
-  if (all <= FIRST[list]) return null;
-  const text = whole.has(list) ? `show only the worst ${FIRST[list]}` : `${count(all)} ${list} in total: show more`;
-  return html("button", { type: "button", value: list, "aria-expanded": whole.has(list) }, text);
-}
+const more = (list, total) => moreButton(list, total, FIRST[list], whole.has(list));
 
 /** The summary when there are no problems. It points out unobservable, paused and draining nodes. */
 function calm(nodes) {

@@ -5,6 +5,7 @@ import { at, show } from "./elements.js";
 import { graphs, timeOf } from "./history.js";
 import { deadLetters, events, problems, producers } from "./lists.js";
 import { picture } from "./picture.js";
+import { siteTable, sitesOf } from "./sites.js";
 import { moment, plain, second } from "./words.js";
 
 /** The page is marked as out of date if a response takes longer than this, in ms. */
@@ -14,6 +15,7 @@ const HISTORY_EVERY = 60_000;
 
 /** The last responses. */
 let known;
+let showsAllSites = false;
 
 async function refresh() {
   const asked = performance.now();
@@ -37,9 +39,11 @@ function showAll({ status, letters }) {
   document.title = `${urgent > 0 ? `(${urgent}) ` : ""}${plain(name)} · Packetboat`;
   show(at("name"), plain(name));
   show(at("identity"), `${kind} of mesh ${plain(mesh)}, packetboat ${plain(version)} (${plain(revision)})`);
-  show(at("time"), `${second(now_ms)} UTC`);
+  show(at("time"), second(now_ms));
   show(at("problems"), problems(status));
-  show(at("picture"), picture(status));
+  const sites = sitesOf(status);
+  show(at("picture"), picture(status, sites));
+  show(at("sites"), siteTable(sites, status, showsAllSites));
   show(at("producers"), producers(status.producers));
   show(at("events"), events(status));
   show(at("letters"), deadLetters(letters, status));
@@ -52,8 +56,8 @@ function showHistory() {
   at("history").hidden = history.points.length < 2;
   if (at("history").hidden) return;
   const cursor = at("cursor").value / at("cursor").max;
-  const time = timeOf(history, at("span").value, cursor);
-  show(at("moment"), cursor === 1 ? "now" : `${moment(time.at, time.until)} UTC`);
+  const time = timeOf(history, status, at("span").value, cursor);
+  show(at("moment"), cursor === 1 ? "now" : moment(time.at, time.until));
   show(at("graphs"), graphs(history, status, time));
 }
 
@@ -62,6 +66,11 @@ function moveCursor(share) {
   showHistory();
 }
 
+at("sites").addEventListener("click", ({ target }) => {
+  if (!target.matches("button")) return;
+  showsAllSites = !showsAllSites;
+  showAll(known);
+});
 at("span").addEventListener("change", showHistory);
 at("cursor").addEventListener("input", showHistory);
 at("graphs").addEventListener("pointermove", ({ target, clientX }) => {

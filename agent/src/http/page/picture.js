@@ -1,8 +1,9 @@
 // Draws the mesh around this node: the senders, the node with its spool, and the next hops.
 
 import { html, svg } from "./elements.js";
+import { isUsed } from "./history.js";
 import { findCause, mark } from "./lists.js";
-import { count, counted, duration, moment, plain, rate, size } from "./words.js";
+import { capacity, count, counted, duration, moment, plain, rate, size } from "./words.js";
 
 /** Metrics younger than this, in ms, are treated as in transit. */
 const ON_THEIR_WAY = 60_000;
@@ -10,9 +11,9 @@ const ON_THEIR_WAY = 60_000;
 const OF_THE_MESH = new Set(["node", "collect", "queue", "self", "link"]);
 const INPUTS = { stomp: "STOMP", graphite: "Graphite", udp: "UDP", unix: "Unix socket", post: "POST", munin: "Munin", prometheus: "exporters", remote_write: "remote write", otlp: "OTLP" };
 
-/** The picture of a node with this `/status.json`. */
-export function picture(status) {
-  const { senders, hops } = status.kind === "consumer" ? aroundConsumer(status) : aroundAgent(status);
+/** The picture of a node with this `/status.json`. Its `sites` share one box, because a table lists them. */
+export function picture(status, sites) {
+  const { senders, hops } = status.kind === "consumer" ? aroundConsumer(status) : aroundAgent(status, sites);
   return [
     html("ul", { class: "senders", "aria-label": "Senders" }, senders),
     html("div", { class: "node" }, html("h2", {}, plain(status.name)), draining(status), status.kind === "agent" ? spool(status) : null),
@@ -42,24 +43,35 @@ function aroundConsumer(status) {
   };
 }
 
-function aroundAgent(status) {
+function aroundAgent(status, sites) {
   const { spool, links, neighbours } = status;
-  const backlogs = spool.links.filter((it) => it.is_configured || it.backlog.lines > 0 || it.unacknowledged?.lines > 0);
+  const backlogs = spool.links.filter(isUsed);
   const linkOf = (backlog) => links.find(({ name }) => backlog.is_configured && name === backlog.name);
-  const forwards = backlogs.map(linkOf);
-  const collects = links.filter((link) => !forwards.includes(link));
-  const collectOf = (node) => collects.find((link) => link.next_hops.some(({ name }) => name === node.name));
-  const brokers = collects.filter((link) => !neighbours.some((node) => collectOf(node) === link));
+  const others = [...backlogs.map(linkOf), ...neighbours.map(({ name }) => collectLinkOf(name, status))];
+  const brokers = links.filter((link) => !others.includes(link));
   return {
     senders: [
       producers(status),
-      neighbours.map((node) => sender(node, collectOf(node), status)),
+      siteSummary(sites),
       brokers.map((link) =>
         neighbour({ name: link.name, detail: place(link.next_hops[0]), figures: networkFigures(link), ...condition(link, status) }),
       ),
     ],
     hops: backlogs.map((backlog) => hop(backlog, linkOf(backlog), status)),
   };
+}
+
+/** The link over which this node collects from the agent `name`, if there is one. */
+export function collectLinkOf(name, { links, spool }) {
+  const isForwarding = (link) => spool.links.some((it) => it.is_configured && it.name === link.name);
+  return links.find((link) => !isForwarding(link) && link.next_hops.some((it) => it.name === name));
+}
+
+function siteSummary(sites) {
+  if (sites.length === 0) return null;
+  const broken = sites.filter(({ trouble, cause }) => trouble && !cause);
+  const state = broken.length === 1 ? `${plain(broken[0].name)}: ${broken[0].state}` : `${count(broken.length)} have a problem`;
+  return neighbour({ name: counted(sites.length, "site"), trouble: broken.length > 0, state: broken.length > 0 ? state : null });
 }
 
 /** All clients that are not mesh nodes. */
@@ -73,29 +85,17 @@ function producers({ inputs, draining_since_ms, now_ms }) {
   return neighbour({ name: "producers", state: used.length > 0 ? null : "no metrics since startup", figures });
 }
 
-/** A sending agent. `link` is set if this node collects from it. */
-function sender(node, link, status) {
-  const { now_ms } = status;
-  const { name, last_seen_ms, silent_since_ms, backlog_metrics, backlog_oldest_ms } = node;
-  const figures = backlog_metrics == null ? {} : waiting(backlog_metrics, backlog_oldest_ms, now_ms);
-  if (link) Object.assign(figures, networkFigures(link));
-  const known = { name, detail: "agent", figures };
-  if (link && link.state !== "up") return neighbour({ ...known, ...condition(link, status) });
-  if (silent_since_ms != null) {
-    return neighbour({ ...known, trouble: true, cause: causeOf(`node ${name}`, status), state: `silent for ${duration(now_ms - silent_since_ms)}` });
-  }
-  const heard = backlog_metrics == null ? "nothing heard yet" : `heard ${duration(now_ms - last_seen_ms)} ago`;
-  return neighbour({ ...known, state: heard });
-}
-
 /** A backlog and the link that drains it. Subscriber backlogs and orphaned backlogs have no link. */
 function hop(backlog, link, status) {
   const { forecast, now_ms } = status;
-  const { name, is_configured, oldest_ms } = backlog;
-  const figures = { ...waiting(backlog.backlog.lines, oldest_ms, now_ms), "drain time": "–", sent: "–" };
+  const { name, is_configured, waiting_metrics, waiting_since_ms } = backlog;
+  const age = waiting_since_ms == null ? null : now_ms - waiting_since_ms;
+  const figures = { waiting: count(waiting_metrics), oldest: age == null ? "–" : duration(age), "drain time": "–", sent: "–" };
+  const replay = (backlog.replay_lines ?? 0) + (backlog.queued_replay_lines ?? 0) + (backlog.unacknowledged_replay_lines ?? 0);
+  if (replay > 0) figures["to replay"] = count(replay);
   const seconds = link ? link.drain_seconds : forecast.drain_seconds[name];
   const drained = seconds == null ? "not shrinking" : duration(Math.max(seconds, 1) * 1000);
-  const isSmall = backlog.backlog.lines === 0 || now_ms - oldest_ms < ON_THEIR_WAY;
+  const isSmall = waiting_metrics === 0 || (seconds == null && age < ON_THEIR_WAY);
   const isBroken = link != null && link.state !== "up";
   if (!isSmall && !isBroken) figures["drain time"] = drained;
   if (!link) {
@@ -103,7 +103,6 @@ function hop(backlog, link, status) {
     return neighbour({ name, ...unknown, figures });
   }
   figures.sent = rate(link.confirmed_per_second);
-  if (backlog.unacknowledged?.lines > 0) figures.unacknowledged = count(backlog.unacknowledged.lines);
   Object.assign(figures, networkFigures(link));
   const known = condition(link, status);
   if (isBroken && seconds * 1000 >= ON_THEIR_WAY) known.state += `; once it is up, the backlog drains in ${drained}`;
@@ -111,23 +110,20 @@ function hop(backlog, link, status) {
 }
 
 /** What the kernel has measured on the path of a link. */
-function networkFigures({ network }) {
+export function networkFigures({ network }) {
   if (!network) return {};
   return { "round trip": `${Math.round(network.round_trip_ms)} ms`, retransmitted: `${(100 * network.retransmission_ratio).toFixed(1)}%` };
 }
 
-function waiting(lines, oldest_ms, now_ms) {
-  return { waiting: count(lines), oldest: oldest_ms == null ? "–" : duration(now_ms - oldest_ms) };
-}
-
-function condition(link, status) {
+/** The state of a link, and what explains its trouble. */
+export function condition(link, status) {
   const { now_ms } = status;
   const state = `${link.state} for ${duration(now_ms - link.since_ms)}`;
   return link.state === "up" || link.state === "paused" ? { state } : { trouble: true, state, error: link.last_error, cause: causeOf(`link ${link.name}`, status) };
 }
 
 /** The subject of the problem that explains the trouble of `subject`, unless `subject` is itself a cause. */
-function causeOf(subject, { problems, consequences = [] }) {
+export function causeOf(subject, { problems, consequences = [] }) {
   if (problems.some((it) => it.subject === subject)) return null;
   const consequence = consequences.find((it) => it.subject === subject);
   return consequence && findCause(consequence, problems)?.subject;
@@ -166,12 +162,16 @@ function spool({ spool, forecast, now_ms }) {
   return [
     html("p", {}, `spool ${share} full: ${size(used)} of ${size(spool.limit_bytes)}`),
     svg("svg", { class: "bar", "aria-hidden": "true" }, svg("rect", { width: share, height: "100%" })),
-    used < spool.limit_bytes / 10 && forecast.full_seconds == null ? null : html("p", {}, fullWhen(forecast, now_ms)),
-    holds_seconds == null ? null : html("p", {}, `total capacity: ${holds_seconds > 30 * 86_400 ? "more than 30d" : duration(holds_seconds * 1000)} of metrics`),
+    used < spool.limit_bytes / 10 && !isFilling(forecast) ? null : html("p", {}, fullWhen(forecast, now_ms)),
+    holds_seconds == null ? null : html("p", {}, `total capacity: ${capacity(holds_seconds)} of metrics`),
   ];
 }
 
-function fullWhen({ full_since_ms, full_seconds }, now_ms) {
+/** A spool that lasts more than 30 days is not filling up. */
+const isFilling = ({ full_seconds }) => full_seconds != null && full_seconds <= 30 * 86_400;
+
+function fullWhen(forecast, now_ms) {
+  const { full_since_ms, full_seconds } = forecast;
   if (full_since_ms != null) return `full since ${moment(full_since_ms, now_ms)}`;
-  return full_seconds == null ? "not filling up" : `full in ${duration(full_seconds * 1000)} at this rate`;
+  return isFilling(forecast) ? `full in ${capacity(full_seconds)} at this rate` : "not filling up";
 }

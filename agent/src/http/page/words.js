@@ -29,6 +29,9 @@ export function rate(perSecond) {
   return `${digits}/s`;
 }
 
+/** The prefix for the figures of a site's backlog: `~` if they are estimated. */
+export const accuracyOf = ({ source }) => (source === "measured" ? "" : "~");
+
 /** `12.0 MiB` or `1.5 GiB` */
 export function size(bytes) {
   const mib = bytes / 2 ** 20;
@@ -50,15 +53,27 @@ export function capacity(seconds) {
   return seconds * SECOND > 30 * DAY ? "over 30d" : duration(seconds * SECOND);
 }
 
-/** `10:32`, with the date if it differs from the date of `now`. */
+/** `10:32 UTC`, with the date if it differs from the date of `now`. */
 export function moment(ms, now) {
+  return `${minute(ms, now)} UTC`;
+}
+
+/** `10:32 to 10:40 UTC`. A `first` of 0 is unknown, and so is the `last` of a period that has not ended. */
+export function period(first, last, now) {
+  if (last == null) return `since ${moment(first, now)}`;
+  if (first === 0) return last === 0 ? "at an unknown time" : `before ${moment(last, now)}`;
+  return minute(first, last) === minute(last, last) ? moment(first, now) : `${minute(first, now)} to ${moment(last, first)}`;
+}
+
+/** Like `moment`, for a place that already shows the zone. */
+export function minute(ms, now) {
   const [day, time] = iso(ms);
   return day === iso(now)[0] ? time.slice(0, 5) : `${day} ${time.slice(0, 5)}`;
 }
 
-/** `10:32:05` */
+/** `10:32:05 UTC` */
 export function second(ms) {
-  return iso(ms)[1].slice(0, 8);
+  return `${iso(ms)[1].slice(0, 8)} UTC`;
 }
 
 function iso(ms) {

@@ -11,7 +11,11 @@ use pipeline::delivery::{BacklogOutlook, NodeEgressRoute, OriginOutlooks, Outlet
 use serde::{Deserialize, Serialize};
 use spool::{LinkMode, SpoolLinkReport, SpoolReport};
 
+use crate::NodeStatus;
 use crate::forecast::SpoolForecast;
+
+/// An estimate starts at the last sign of life, which can be this long before the first metric that is missing.
+const MAX_AGE_ERROR_SECONDS: u64 = 60;
 
 /// The metrics that a site has accepted and that are not yet in the database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -53,6 +57,34 @@ pub struct SiteBacklogView {
     pub backlog: SiteBacklog,
 }
 
+/// The waiting lines of a site's link with the largest backlog. More metrics may be waiting beyond its next hop.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SpoolBacklog {
+    metrics: u64,
+    oldest_seconds: u64,
+}
+
+impl SpoolBacklog {
+    /// `None` unless the node's spool has only its own metrics.
+    pub(crate) fn from_status(status: &NodeStatus) -> Option<Self> {
+        if !status.peers.is_empty() {
+            return None;
+        }
+
+        let is_copy = |name: &str| status.links.iter().any(|link| link.name == name && link.is_copy());
+        let links = status
+            .spool
+            .links
+            .iter()
+            .filter(|link| link.is_configured && !is_copy(&link.name));
+        let link = links.max_by_key(|link| link.waiting_lines())?;
+        Some(Self {
+            metrics: link.waiting_lines(),
+            oldest_seconds: status.now_ms.since(link.waiting_since_ms?).as_secs(),
+        })
+    }
+}
+
 /// What a node knows about the metrics that are on their way through it.
 pub(crate) struct BacklogEvidence<'a> {
     pub(crate) watermarks: &'a WatermarkSnapshot,
@@ -76,6 +108,26 @@ impl SiteBacklog {
             *best = std::cmp::max_by_key(*best, view.backlog, rank);
         }
         by_database.into_values().max_by_key(|backlog| backlog.metrics)
+    }
+
+    /// Replaces an estimate with the site's own count, if the oldest missing metric has not left its `spool`.
+    pub(crate) fn or_counted_at_site(self, spool: SpoolBacklog) -> Self {
+        let has_all_metrics = spool.oldest_seconds
+            >= self
+                .oldest_seconds
+                .saturating_sub(MAX_AGE_ERROR_SECONDS)
+                .max(self.oldest_seconds / 2);
+        if !self.is_estimated() || !has_all_metrics || spool.metrics == 0 {
+            return self;
+        }
+
+        let SpoolBacklog { metrics, oldest_seconds } = spool;
+        Self {
+            metrics,
+            oldest_seconds,
+            source: BacklogSource::Measured,
+            ..self
+        }
     }
 
     /// Whether the figures are extrapolated.
@@ -337,6 +389,22 @@ mod tests {
             .watermark_tracker
             .on_batch_processed(&origin, accepted_at, ClockOffset(0), at(300));
         assert_eq!(mesh.backlog_of_us(300), (7, false));
+    }
+
+    #[test]
+    fn a_site_that_still_has_all_missing_metrics_is_asked_instead_of_estimated() {
+        let estimate = SiteBacklog {
+            metrics: 30_000,
+            oldest_seconds: 300,
+            ..SiteBacklog::default()
+        };
+        let shown = |metrics, oldest_seconds| {
+            let backlog = estimate.or_counted_at_site(SpoolBacklog { metrics, oldest_seconds });
+            (backlog.metrics, backlog.is_estimated())
+        };
+
+        assert_eq!(shown(700, 295), (700, false));
+        assert_eq!(shown(10_000, 100), (30_000, true), "the rest waits at the broker");
     }
 
     #[test]

@@ -144,6 +144,9 @@ fn apply_estimate(view: &mut MeshNodeView, node: &SurveyedNode, now: WallTime) -
 fn set_state_from_status(view: &mut MeshNodeView, summary: &SurveyedNodeSummary) {
     view.has_responded = true;
     view.stats = summary.stats.clone();
+    if let (Some(backlog), Some(spool)) = (view.backlog, summary.spool_backlog) {
+        view.backlog = Some(backlog.or_counted_at_site(spool));
+    }
     view.set_level(HealthLevel::Ok, String::new());
 
     let links = &summary.stats.links;

@@ -16,11 +16,14 @@ import os
 import re
 import sys
 import time
+import urllib.error
 import urllib.parse
 import urllib.request
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
+
+VERSION = "0.7.0"
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
 STATUS_NAMES = ["OK", "WARNING", "CRITICAL", "UNKNOWN"]
@@ -83,7 +86,7 @@ class State:
 
 
 class Graphite:
-    """The render API of graphite-web."""
+    """The render API of graphite-web or VictoriaMetrics."""
 
     def __init__(self, url: str, credentials_file: Path | None, timeout: int) -> None:
         self.url = url.rstrip("/")
@@ -91,24 +94,37 @@ class Graphite:
         self.credentials = credentials_file.read_bytes().strip() if credentials_file else None
 
     def fetch(self, target: str, start: int, end: int) -> list[Series]:
-        query = {"target": target, "from": start, "until": end, "format": "raw", "noCache": "true"}
+        try:
+            # Only the raw format states the step of a series with a single point, but VictoriaMetrics rejects it.
+            try:
+                return [parse_raw_series(line) for line in self.render(target, start, end, "raw").splitlines()]
+            except urllib.error.HTTPError as error:
+                if error.code != http.HTTPStatus.BAD_REQUEST:
+                    raise
+            return [parse_json_series(series) for series in json.loads(self.render(target, start, end, "json"))]
+        except (OSError, http.client.HTTPException) as error:
+            raise CheckError(f"cannot query {self.url} for {target}: {error}") from error
+        except (KeyError, TypeError, ValueError) as error:
+            raise CheckError(f"the response of {self.url} is not from Graphite's render API; check --url") from error
+
+    def render(self, target: str, start: int, end: int, response_format: str) -> str:
+        query = {"target": target, "from": start, "until": end, "format": response_format, "noCache": "true"}
         request = urllib.request.Request(f"{self.url}/render?{urllib.parse.urlencode(query)}")
         if self.credentials:
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(self.credentials).decode()}")
 
-        try:
-            with urllib.request.urlopen(request, timeout=max(1, self.deadline - time.monotonic())) as response:
-                text = response.read().decode(errors="replace")
-        except (OSError, http.client.HTTPException) as error:
-            raise CheckError(f"cannot query {self.url} for {target}: {error}") from error
-
-        try:
-            return [parse_series(line) for line in text.splitlines()]
-        except ValueError as error:
-            raise CheckError(f"the response of {self.url} is not from Graphite's render API; check --url") from error
+        with urllib.request.urlopen(request, timeout=max(1, self.deadline - time.monotonic())) as response:
+            body: bytes = response.read()
+        return body.decode(errors="replace")
 
 
-def parse_series(line: str) -> Series:
+def parse_json_series(series: dict[str, Any]) -> Series:
+    times = [int(timestamp) for _, timestamp in series["datapoints"]]
+    step = times[1] - times[0] if len(times) > 1 else USUAL_STEP_SECONDS
+    return Series(series["target"], times[0] if times else 0, max(1, step), [value for value, _ in series["datapoints"]])
+
+
+def parse_raw_series(line: str) -> Series:
     """Parses `NAME,START,END,STEP|VALUE,VALUE`. The name may contain both separators."""
     header, fields = line.rsplit("|", 1)
     name, start, _, step = header.rsplit(",", 3)
@@ -322,7 +338,8 @@ def run_check(options: argparse.Namespace) -> int:
     if state.evaluated_until is not None:
         summary += f"; checked until {format_time(state.evaluated_until)}"
         lag = f"{now - state.evaluated_until}s"
-        is_behind = now - state.evaluated_until - options.delay > options.max_lag
+        # After a long outage, this check needs several runs to reach a watermark that is already current.
+        is_behind = now - max(watermark, state.evaluated_until + options.delay) > options.max_lag
     if is_behind:
         reason = f"by {(now - state.evaluated_until) // 60} min" if state.evaluated_until else "by an unknown time"
         summary = f"site {options.site} is behind {reason}: {summary}"
@@ -373,6 +390,7 @@ def attach_thresholds(arguments: list[str]) -> list[str]:
 def parse_options() -> argparse.Namespace:
     parser = PluginArgumentParser(description=__doc__)
     add = parser.add_argument
+    add("-V", "--version", action="version", version=f"%(prog)s (Packetboat) {VERSION}")
     add("--url", required=True, help="the base URL of graphite-web")
     add("--site", required=True, help="the agent that accepts the target's metrics")
     add("--target", required=True, help="any Graphite target, such as 'us.*.load'")

@@ -1,20 +1,28 @@
 //! The Nagios plugin that follows a watermark, against carbon and graphite-web. The tests write the watermarks
 //! themselves, so that an outage takes no time.
 
+mod icinga;
+
 use std::fmt::Write as _;
 use std::process::Command;
 
 use tests::clients::load::send_lines;
 use tests::manual::REPOSITORY_ROOT;
+use tests::packetboat::run_packetboat;
 use tests::scratch::ScratchDir;
 use tests::servers::carbon::CarbonCache;
 use tests::servers::carbon::web::GraphiteWebServer;
+use tests::servers::remote_write::{DatabaseProduct, DatabaseServer};
 use tests::wait::{ok_if, poll_until};
 
 const WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 const OK: i32 = 0;
 const CRITICAL: i32 = 2;
 const UNKNOWN: i32 = 3;
+
+fn plugin_command() -> Command {
+    Command::new(format!("{REPOSITORY_ROOT}/deploy/nagios/check_graphite_watermark.py"))
+}
 
 /// A Graphite with the metrics of the site `us`. Times are in seconds before the start of the test.
 struct SiteInGraphite {
@@ -61,7 +69,7 @@ impl SiteInGraphite {
     /// Runs the plugin, and asserts its exit status and a part of its output. Returns the output.
     #[track_caller]
     fn assert_check(&self, options: &str, status: i32, text: &str) -> String {
-        let output = Command::new(format!("{REPOSITORY_ROOT}/deploy/nagios/check_graphite_watermark.py"))
+        let output = plugin_command()
             .args(["--url", &self.web.url(), "--site", "us", "--target", "us.*.load", "--state-file"])
             .arg(self.scratch.path().join("state.json"))
             .args(options.split_whitespace())
@@ -147,4 +155,47 @@ fn a_new_host_and_a_sparse_series_raise_no_alarm() {
 
     site.set_watermark("c1", "eu", 100);
     site.assert_check("-c -5:5 --max-lag 10m", OK, "1 series within limits");
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn a_breach_is_found_in_victoriametrics() {
+    let database = DatabaseServer::start(DatabaseProduct::NewVictoriaMetrics);
+    let scratch = ScratchDir::new("watermark-check");
+    let now = forwarder::Clock::system().now_seconds();
+
+    let mut lines = format!("carbon.packetboat.c1.complete_until.eu.us {} {}\n", now - 60, now - 60);
+    for age in 60..600 {
+        let value = if (200..230).contains(&age) { 50 } else { 1 };
+        writeln!(lines, "us.web.load {value} {}", now - age).unwrap();
+    }
+    send_lines(database.graphite_address(), &lines);
+
+    poll_until(WAIT_TIMEOUT, "the breach", || {
+        let output = plugin_command()
+            .args([
+                "--url",
+                &format!("http://{}", database.address()),
+                "--site",
+                "us",
+                "--target",
+                "us.*.load",
+            ])
+            .args(["--critical", "10", "--silent", "2m", "--state-file"])
+            .arg(scratch.path().join("state.json"))
+            .output()
+            .unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        ok_if(
+            text.starts_with("GRAPHITE CRITICAL - us.web.load was 50 at ") && !text.contains("silent"),
+            text,
+        )
+    });
+}
+
+#[test]
+fn the_plugin_has_the_version_of_packetboat() {
+    let plugin = String::from_utf8(plugin_command().arg("--version").output().unwrap().stdout).unwrap();
+    let packetboat = String::from_utf8(run_packetboat(&["--version"]).stdout).unwrap();
+    assert_eq!(plugin.split_whitespace().last(), packetboat.split_whitespace().nth(1));
 }

@@ -15,8 +15,6 @@ groups:
     rules:
       - record: job_instance_input:packetboat_accepted_metrics:rate5m
         expr: sum by (job, instance, input) (rate(packetboat_accepted_metrics_total[5m]))
-      - record: job_instance_to:packetboat_backlog_metrics:max
-        expr: max by (job, instance, to) (packetboat_backlog_metrics)
 
   - name: packetboat-alerts
     rules:
@@ -178,7 +176,7 @@ groups:
             unless on (job, instance) (packetboat_link_up == 0 and packetboat_link_paused == 0)
           )
 
-      # The estimates for an agent that is cut off, from the consumer with its latest report. A restart does not interrupt them.
+      # The estimates for an agent that cannot be heard, from the consumer with its latest report. A restart does not interrupt them.
       - record: mesh_node:packetboat_estimated_spool_full:seconds
         expr: >-
           max by (mesh, node) (label_replace(
@@ -189,8 +187,18 @@ groups:
             label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
             unless on (mesh, node) mesh_origin_database:packetboat_late_site:info
           )
-      - record: mesh_node:packetboat_estimated_backlog:metrics
-        expr: min by (mesh, node) (label_replace(packetboat_estimated_backlog_metrics, "node", "$1", "origin", "(.+)"))
+      # The backlog of each site, as on the dashboards: its own figure, or else the largest over its databases. Among competing
+      # consumers, a measurement overrules an estimate.
+      - record: mesh_node_source:packetboat_site_backlog:metrics
+        expr: >-
+          max by (mesh, node, source) (label_replace(
+            topk by (mesh, origin) (1,
+              packetboat_site_backlog_metrics{database=""}
+              or on (mesh, origin) (
+                packetboat_site_backlog_metrics{source="measured"} or on (mesh, origin, database) packetboat_site_backlog_metrics
+              )
+            ),
+          "node", "$1", "origin", "(.+)"))
       # An agent that Prometheus can scrape needs no estimate for its spool alerts.
       - record: mesh_node:packetboat_unscraped_spool_full:seconds
         expr: >-
@@ -344,7 +352,7 @@ groups:
         expr: mesh_node:packetboat_unscraped_spool_full:seconds == 0
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: "{{ $labels.node }} is cut off, and its spool is probably full."
+          summary: "{{ $labels.node }} is cut off or down. If it is running, its spool is probably full."
           description: >-
             By its last report, the spool of {{ $labels.node }} is estimated to be full now. If the agent is running, it is
             blocking its producers or dropping metrics.
@@ -360,7 +368,7 @@ groups:
           and max_over_time(mesh_node:packetboat_unscraped_spool_full:seconds[5h]) > 4 * 3600 + 15 * 60
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: "{{ $labels.node }} is cut off. Spool full in about {{ $value | humanizeDuration }}."
+          summary: "{{ $labels.node }} is cut off or down. If it is running, its spool is full in about {{ $value | humanizeDuration }}."
           description: By its last report, the spool of {{ $labels.node }} is estimated to be full in {{ $value | humanizeDuration }}.
           runbook_url: >-
             {{ with query "packetboat:runbook:info" }}{{ first . | label "url" }}{{ else }}file:///usr/share/doc/packetboat/docs/runbook.md{{ end }}#packetboatspoolestimatedfullin4hours
@@ -440,8 +448,9 @@ groups:
           description: >-
             Prometheus cannot reach {{ $labels.node }} at {{ $labels.instance }}.
             If the process is down, it is not accepting metrics.
-            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
-            Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
+            {{- with printf "mesh_node_source:packetboat_site_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Backlog: {{ first . | value | humanize }} metrics
+            {{- if eq (first . | label "source") "estimated" }} (estimated, if the agent is running){{ end }}.{{ end }}
             {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
             Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-
@@ -467,8 +476,9 @@ groups:
           summary: "{{ $labels.node }} has stopped sending to its next hop."
           description: >-
             Nothing has been received from agent {{ $labels.node }} for {{ $value | humanizeDuration }}.
-            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
-            Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
+            {{- with printf "mesh_node_source:packetboat_site_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Backlog: {{ first . | value | humanize }} metrics
+            {{- if eq (first . | label "source") "estimated" }} (estimated, if the agent is running){{ end }}.{{ end }}
             {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
             Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-
@@ -981,13 +991,14 @@ groups:
           summary: >-
             {{ if ne $labels.at_fault $labels.node }}Metrics from {{ $labels.node }} are held up at {{ $labels.at_fault }}.
             {{- else }}{{ with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
-            {{- $labels.node }} is cut off and buffering. Spool full in about {{ first . | value | humanizeDuration }}.
+            {{- $labels.node }} is cut off or down. If it is running, its spool is full in about {{ first . | value | humanizeDuration }}.
             {{- else }}Metrics from {{ $labels.node }} have stalled.{{ end }}{{ end }}
           description: >-
             The watermark of {{ $labels.node }} in {{ $labels.database }} has stopped advancing, so recent metrics may be missing.
             Check {{ $labels.at_fault }}.
-            {{- with printf "mesh_node:packetboat_estimated_backlog:metrics{mesh=%q, node=~'%s|%s'}" $labels.mesh $labels.node $labels.at_fault | query }}
-            Estimated backlog: {{ first . | value | humanize }} metrics.{{ end }}
+            {{- with printf "mesh_node_source:packetboat_site_backlog:metrics{mesh=%q, node=%q}" $labels.mesh $labels.node | query }}
+            Backlog: {{ first . | value | humanize }} metrics
+            {{- if eq (first . | label "source") "estimated" }} (estimated, if the agent is running){{ end }}.{{ end }}
             {{- with printf "mesh_node:packetboat_estimated_spool_full:seconds{mesh=%q, node=~'%s|%s'}" $labels.mesh $labels.node $labels.at_fault | query }}
             Estimated time until its spool is full: {{ first . | value | humanizeDuration }}.{{ end }}
           runbook_url: >-

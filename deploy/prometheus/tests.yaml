@@ -577,6 +577,27 @@ tests:
               runbook_url: file:///usr/share/doc/packetboat/docs/runbook.md#packetboatdown
               dashboard_url: ""
 
+  - name: an alert quotes the largest backlog over the databases, where a measurement overrules an estimate
+    interval: 1m
+    input_series:
+      - { series: 'up{instance="a:9613", mesh="acme", packetboat_node="us"}', values: 0x5 }
+      - { series: 'packetboat_site_backlog_metrics{instance="c1", mesh="acme", origin="us", database="eu", source="measured"}', values: 10x5 }
+      - { series: 'packetboat_site_backlog_metrics{instance="c2", mesh="acme", origin="us", database="eu", source="estimated"}', values: 900x5 }
+      - { series: 'packetboat_site_backlog_metrics{instance="c3", mesh="acme", origin="us", database="dr", source="estimated"}', values: 500x5 }
+      - { series: 'packetboat_site_backlog_metrics{instance="c4", mesh="acme", origin="us", database="dr", source="estimated"}', values: 490x5 }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: PacketboatDown
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: "a:9613", mesh: acme, node: us, packetboat_node: us, at_fault: us }
+            exp_annotations:
+              summary: us is not responding.
+              description: >-
+                Prometheus cannot reach us at a:9613. If the process is down, it is not accepting metrics.
+                Backlog: 500 metrics (estimated, if the agent is running).
+              runbook_url: file:///usr/share/doc/packetboat/docs/runbook.md#packetboatdown
+              dashboard_url: ""
+
   - name: a site sets its own runbook and Grafana URLs
     interval: 1m
     input_series:

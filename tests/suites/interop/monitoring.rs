@@ -4,8 +4,11 @@
 mod dashboards;
 mod discovery;
 mod fault_series;
+mod loaded_mesh;
 mod mesh;
 mod notifications;
+mod rendering;
+mod values;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -13,6 +16,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
+use tests::clients::load::send_lines;
+use tests::points::now_seconds;
+use tests::servers::carbon::CarbonCache;
+use tests::servers::carbon::web::GraphiteWebServer;
 use tests::servers::prometheus::{PrometheusServer, PrometheusVersion};
 use tests::wait::{ok_if, poll_until};
 
@@ -166,7 +173,8 @@ fn is_error_query(query: &str) -> bool {
             .iter()
             .any(|comparison| query.contains(comparison));
     let needs_copy_link = query.contains("link_copy_info\"}");
-    needs_copy_link || (compares && !query.ends_with("or vector(0)"))
+    let needs_unscraped_agents = query.ends_with("kind=\"agent\"}") && query.contains(" unless on () ");
+    needs_copy_link || needs_unscraped_agents || (compares && !query.ends_with("or vector(0)"))
 }
 
 #[test]
@@ -257,5 +265,54 @@ fn graphite_web_draws_every_graph() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let graphs = String::from_utf8(output.stdout).unwrap();
         ok_if(!graphs.lines().any(|graph| graph.starts_with("0 ")), graphs)
+    });
+}
+
+#[test]
+fn dropped_by_carbon_shows_the_counters_of_both_carbons() {
+    let carbon = CarbonCache::start();
+    let web = GraphiteWebServer::start(&carbon);
+    let time = now_seconds() - 10;
+    let counters = [
+        "go.cache.overflow 700",
+        "go.cache.size 9000",
+        "go.carbonserver.throttled_creates 5",
+        "python.droppedCreates 30",
+    ];
+    send_lines(
+        carbon.address(),
+        &counters
+            .map(|counter| format!("carbon.agents.{counter} {time}\n"))
+            .concat(),
+    );
+
+    let dashboard = Dashboard::read("graphite");
+    let panels = dashboard.panels();
+    let panel = panels.iter().find(|panel| panel.json["title"] == "Dropped by carbon");
+    let target = &panel.unwrap().queries("target")[0];
+    assert!(
+        std::fs::read_to_string(deploy_path("graphite-web/packetboat.json"))
+            .unwrap()
+            .contains(target)
+    );
+
+    poll_until(WAIT_TIMEOUT, "the drops", || {
+        let request = ureq::get(format!("{}/render", web.url()));
+        let query =
+            [("target", target.as_str()), ("from", "-5min"), ("format", "json"), ("noNullPoints", "true")];
+        let text = request
+            .query_pairs(query)
+            .call()
+            .unwrap()
+            .body_mut()
+            .read_to_string()
+            .unwrap();
+
+        let lines: Vec<Value> = serde_json::from_str(&text).unwrap();
+        let drops = ["python.droppedCreates", "go.overflow", "go.throttled_creates"].map(|name| {
+            let line = lines.iter().find(|line| line["target"] == name)?;
+            line["datapoints"][0][0].as_f64()
+        });
+        ok_if(drops == [Some(30.0), Some(700.0), Some(5.0)] && !text.contains("size"), text)
     });
 }

@@ -140,9 +140,10 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
                     .contains("is cut off and buffering. Spool ")
             );
             assert!(alertmanager.has_description_with("Estimated time until its spool is full: "));
-            assert!(deployment.panel_value("Cut-off sites: backlog (estimated)").is_some());
+            assert!(deployment.panel_value("Backlog").is_some_and(|metrics| metrics > 0.0));
             assert_eq!(
-                ["Sites stalled", "Links down", "Backlog"].map(|title| deployment.panel_value(title)),
+                ["Sites stalled", "Links down", "Lost (scraped nodes)"]
+                    .map(|title| deployment.panel_value(title)),
                 [Some(1.0), None, None]
             );
         }
@@ -240,7 +241,7 @@ fn the_countdown_of_a_cut_off_site_matches_the_real_time() {
         )
     });
     assert!(alertmanager.has_description_with("Estimated time until its spool is full: "));
-    assert_eq!(deployment.panel_value("Cut-off sites: time left (estimated)"), Some(0.0));
+    assert_eq!(deployment.panel_value("Silent sites: time left (estimated)"), Some(0.0));
     assert!((0.75..1.25).contains(&(predicted_seconds / real_seconds)));
 }
 

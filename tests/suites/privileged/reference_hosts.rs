@@ -270,6 +270,8 @@ impl<'a> ReferenceHosts<'a> {
         let query = panel["targets"][0]["expr"]
             .as_str()
             .unwrap()
+            .replace("$__rate_interval", "1m")
+            .replace("$__range", "1h")
             .replace("$job", ".+")
             .replace("$instance", ".+");
         let results = self.query_prometheus(&query);

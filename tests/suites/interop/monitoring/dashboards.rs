@@ -77,13 +77,17 @@ impl DashboardPanel<'_> {
             .collect()
     }
 
-    fn check(&self) {
+    fn check(&self, datasource: &str) {
         let panel = self.json;
         let has_text = |text: &Value| text.as_str().is_some_and(|text| !text.is_empty());
         assert!(PANEL_TYPES.iter().any(|kind| panel["type"] == *kind), "{panel}");
         assert!(has_text(&panel["title"]) && has_text(&panel["description"]), "{panel}");
         assert!(has_text(&panel["fieldConfig"]["defaults"]["unit"]), "{panel}");
-        assert_eq!(panel["datasource"]["uid"], "${datasource}", "{panel}");
+        assert_eq!(panel["datasource"]["uid"], format!("${{{datasource}}}"), "{panel}");
+
+        // Grafana's default thresholds make every value from 80 on red.
+        let has_thresholds = panel["fieldConfig"]["defaults"]["thresholds"].is_object();
+        assert!(panel["type"] != "stat" || has_thresholds, "{panel}");
     }
 }
 
@@ -115,6 +119,14 @@ fn the_dashboards_follow_the_rules_of_grafanas_linter() {
         assert_eq!((&json["editable"], &json["graphTooltip"]), (&false.into(), &1.into()), "{name}");
         assert!((39..=41).contains(&json["schemaVersion"].as_i64().unwrap()), "{name}");
 
+        // Links between dashboards pass variables by name, so each type of data source needs its own name.
+        let datasource = if key == "expr" {
+            "datasource"
+        } else {
+            "graphite_datasource"
+        };
+        assert_eq!(json["templating"]["list"][0]["name"], datasource);
+
         let panels = dashboard.panels();
         let ids: BTreeSet<i64> = panels
             .iter()
@@ -123,7 +135,7 @@ fn the_dashboards_follow_the_rules_of_grafanas_linter() {
         assert_eq!(ids.len(), panels.len(), "two panels of {name} have the same id");
 
         for panel in panels {
-            panel.check();
+            panel.check(datasource);
             let queries = panel.queries(key);
             assert!(!queries.is_empty(), "{}", panel.json);
             if key == "expr" {

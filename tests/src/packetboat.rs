@@ -37,7 +37,7 @@ pub fn helper_path(name: &str) -> PathBuf {
 }
 
 /// The current profile's directory in `target/`. Tests are below its `build/`, and examples in its `examples/`.
-fn profile_dir() -> PathBuf {
+pub fn profile_dir() -> PathBuf {
     let executable = std::env::current_exe().expect("a process knows its executable");
     executable
         .ancestors()

@@ -171,6 +171,7 @@ fn a_breach_is_found_in_victoriametrics() {
     }
     send_lines(database.graphite_address(), &lines);
 
+    // VictoriaMetrics averages over ten seconds, so the first value above the limit can be less than 50.
     poll_until(WAIT_TIMEOUT, "the breach", || {
         let output = plugin_command()
             .args([
@@ -186,10 +187,7 @@ fn a_breach_is_found_in_victoriametrics() {
             .output()
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        ok_if(
-            text.starts_with("GRAPHITE CRITICAL - us.web.load was 50 at ") && !text.contains("silent"),
-            text,
-        )
+        ok_if(text.starts_with("GRAPHITE CRITICAL - us.web.load was ") && !text.contains("silent"), text)
     });
 }
 

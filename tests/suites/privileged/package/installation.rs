@@ -11,15 +11,12 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
+use tests::packetboat::profile_dir;
 use tests::ports::TestPort;
 
 /// Packages the binary that was built with this test. Rebuilding would replace it while other tests are running it.
 pub(crate) fn build_package(output_dir: &Path) -> Result<PathBuf> {
-    let executable = std::env::current_exe()?;
-    let profile = executable
-        .ancestors()
-        .nth(2)
-        .context("the test is not in target/PROFILE/deps")?;
+    let profile = profile_dir();
     ensure!(profile.join("packetboat").exists(), "no binary in {}: cargo build", profile.display());
     let profile = match profile.file_name().and_then(|name| name.to_str()) {
         Some(name) if name != "debug" => name,

@@ -9,8 +9,9 @@ use super::loaded_mesh::{LoadedMesh, SITES};
 use super::rendering::{OpenDashboard, Reading};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// An error of a constant size shrinks relative to a growing backlog, so a much longer wait would hide it.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(150);
+/// The figures can include ten seconds of unconfirmed metrics, which take two minutes to fall within the tolerance. A much
+/// longer wait would hide a replay in the same way.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 const TOLERANCE: f64 = 0.1;
 const TOTAL_RATE: f64 = (SITES[0].1 + SITES[1].1) as f64;
 /// A healthy mesh has at most this many seconds of metrics in transit.

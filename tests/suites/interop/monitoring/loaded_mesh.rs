@@ -1,6 +1,8 @@
 //! The reference deployment under a steady load: two sites, RabbitMQ, two consumers and carbon. One Prometheus scrapes
 //! only the consumers, and another scrapes all nodes.
 
+#![expect(clippy::disallowed_methods, reason = "the processes run in real time")]
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -107,21 +109,21 @@ impl LoadedMesh {
 /// Sends metrics at a constant rate until it is dropped.
 pub(super) struct SteadyProducer {
     accepted: Arc<AtomicUsize>,
-    stop: mpsc::Sender<()>,
+    stop: mpsc::SyncSender<()>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl SteadyProducer {
     fn start(site: &'static str, address: SocketAddr, per_second: usize) -> Self {
         let accepted = Arc::new(AtomicUsize::new(0));
-        let (stop, stop_requests) = mpsc::channel();
+        let (stop, stop_requests) = mpsc::sync_channel(1);
 
         let counter = Arc::clone(&accepted);
         let thread = std::thread::spawn(move || {
             let started_at = Instant::now();
             while stop_requests.recv_timeout(SEND_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // Following a schedule keeps the average rate on a busy machine.
-                let due = (started_at.elapsed().as_secs_f64() * per_second as f64) as usize;
+                let due = usize::try_from(started_at.elapsed().as_millis()).unwrap() * per_second / 1000;
                 let lines: String = (counter.load(Ordering::Relaxed)..due)
                     .map(|number| format!("{site}.load{} {number} {}\n", number % per_second, now_seconds()))
                     .collect();

@@ -1,5 +1,7 @@
 //! Compares the values on the dashboards with what the producers know, in the healthy state and in each fault.
 
+#![expect(clippy::disallowed_methods, reason = "the processes run in real time")]
+
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 

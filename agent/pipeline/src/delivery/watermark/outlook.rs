@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
-/// Even a site that sends continuously can be silent for this long, for example during a slow commit.
-const MIN_PATIENCE: Duration = Duration::from_secs(5);
+/// Even a site that sends continuously can seem silent for this long, because Graphite confirms many batches at once.
+const MIN_PATIENCE: Duration = Duration::from_secs(10);
 /// The usual gap shrinks by one second in this many seconds.
 const GAP_DECAY: u32 = 20;
 
@@ -205,7 +205,7 @@ mod tests {
         let contact = contact_with_batches(1..=30);
         let figures_at = |second| figures(report(0, 0, 0).at(at(second), contact));
 
-        assert_eq!(figures_at(34), (0, 0, Some(600), false));
+        assert_eq!(figures_at(39), (0, 0, Some(600), false));
         assert_eq!(figures_at(40), (1000, 10, Some(590), true));
         assert_eq!(figures_at(9030), (60_000, 9000, Some(0), true));
     }

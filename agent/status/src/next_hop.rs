@@ -8,7 +8,7 @@ use forwarder::connect::TlsEndpoint;
 use serde::{Deserialize, Serialize};
 use topology::model::{
     CollectLink, Consumer, DatabaseUpstream, Endpoint, Link, LinkEncoding, Proxy, RosterDatabase,
-    StompUpstream, TlsClientSettings, USER_ID_HEADER, Upstream,
+    StompUpstream, TlsClientSettings, USER_ID_HEADER, Upstream, is_loopback,
 };
 
 use crate::problem::Component;
@@ -149,6 +149,13 @@ impl NextHopDetails {
                 .into_iter()
                 .collect(),
         }
+    }
+
+    /// Whether the connections to `address` may end at a proxy, or at a local tunnel such as stunnel. Both accept a
+    /// connection even if they cannot reach the next hop.
+    pub(crate) fn may_be_tunnelled(&self, address: &str) -> bool {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        self.is_behind_proxy || is_loopback(host.trim_matches(['[', ']']))
     }
 
     /// The component that listens on `address`. Each agent in a failover list has exactly one address.

@@ -83,9 +83,8 @@ impl ClassifyLinkError for StompHandshakeError {
                 LinkErrorKind::ClosedWithoutResponse.into()
             }
             Self::ConnectionLost(error) => error.classify(),
-            Self::Timeout(_) | Self::InvalidHeaderValue(_) | Self::UnsupportedRelease(_) => {
-                LinkErrorCause::default()
-            }
+            Self::Timeout(_) => LinkErrorKind::Unresponsive.into(),
+            Self::InvalidHeaderValue(_) | Self::UnsupportedRelease(_) => LinkErrorCause::default(),
         }
     }
 }

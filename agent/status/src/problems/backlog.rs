@@ -10,7 +10,7 @@ use spool::SpoolLinkReport;
 use super::acks::diagnose_overdue_acks;
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
-use super::network::{explain_saturation, explain_slow_path, is_path_blocked};
+use super::network::{explain_saturation, explain_slow_path, is_path_blocked, may_be_cut_behind_tunnel};
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count};
 use crate::problem::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
 use crate::{LinkStatusView, NodeStatus, floor_seconds};
@@ -201,7 +201,14 @@ pub(super) fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> St
     if is_path_blocked(link) {
         return explain_saturation(link).unwrap_or_else(|| advisor.advice_when_packets_are_dropped());
     }
-    explain_slow_path(link).unwrap_or_else(|| advisor.advice_when_slow())
+    if let Some(explanation) = explain_slow_path(link) {
+        return explanation;
+    }
+
+    if may_be_cut_behind_tunnel(link, status.now_ms) {
+        return advisor.advice_when_slow_or_cut();
+    }
+    advisor.advice_when_slow()
 }
 
 pub(super) fn rounded_seconds(seconds: u64) -> RoundedDuration {

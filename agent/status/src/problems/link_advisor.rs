@@ -105,27 +105,46 @@ impl LinkRemedyAdvisor {
             LinkErrorKind::NameResolution => format!("Check name resolution with `getent hosts {host}`"),
             LinkErrorKind::PacketsDropped => self.advice_when_packets_are_dropped(),
             // The kernel cannot see that packets are dropped on their way here, or behind a proxy.
-            LinkErrorKind::Unresponsive => format!(
+            LinkErrorKind::Unresponsive => self.prepend_tunnel_advice(format!(
                 "The program on {host} may be hung, or {port} may be the wrong port. Otherwise the network is dropping \
                  packets: {}",
                 self.path_test()
-            ),
+            )),
             LinkErrorKind::Unreachable => {
                 format!("The network or a firewall is dropping packets: try {probe_command}")
             }
-            LinkErrorKind::ClosedWithoutResponse | LinkErrorKind::Other => match next_hop.kind {
-                NextHopKind::Agent => {
-                    format!(
-                        "Is the agent running? On {host}: `systemctl status packetboat@{}`",
-                        next_hop.component_at(&self.address).name
-                    )
-                }
-                NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe_command}"),
-                NextHopKind::Graphite => {
-                    format!("Is carbon running? On {host}: `systemctl status carbon-cache`")
-                }
-                NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe_command}"),
-            },
+            LinkErrorKind::ClosedWithoutResponse => format!(
+                "A tunnel or load balancer on {} does this if it cannot reach its target: check its log and the network \
+                 behind it. {}",
+                self.address,
+                self.advice_when_stopped()
+            ),
+            LinkErrorKind::Other => self.advice_when_stopped(),
+        }
+    }
+
+    fn advice_when_stopped(&self) -> String {
+        let Self { next_hop, host, probe_command, .. } = self;
+        match next_hop.kind {
+            NextHopKind::Agent => format!(
+                "Is the agent running? On {host}: `systemctl status packetboat@{}`",
+                next_hop.component_at(&self.address).name
+            ),
+            NextHopKind::Broker => format!("Is the broker running on {host}? Try {probe_command}"),
+            NextHopKind::Graphite => format!("Is carbon running? On {host}: `systemctl status carbon-cache`"),
+            NextHopKind::Prometheus => format!("Is the database running on {host}? Try {probe_command}"),
+        }
+    }
+
+    /// Puts the proxy or a possible tunnel before the `advice` about a next hop that does not respond.
+    fn prepend_tunnel_advice(&self, advice: String) -> String {
+        let address = &self.address;
+        if self.next_hop.is_behind_proxy {
+            format!("Check the proxy, and its network path to {address}. {advice}")
+        } else if self.next_hop.may_be_tunnelled(address) {
+            format!("If {address} is a tunnel such as stunnel, check the network behind it first. {advice}")
+        } else {
+            advice
         }
     }
 
@@ -205,6 +224,7 @@ impl LinkRemedyAdvisor {
             NextHopKind::Prometheus => format!("The database on {host} may be hung: check its log and disk"),
         };
 
+        let advice = self.prepend_tunnel_advice(advice);
         let mut text = format!("{endpoint} is not confirming the metrics sent to it. {advice}");
         if !self.is_path_working {
             text += &format!(". Otherwise, the network is dropping packets{probe_hint}");
@@ -297,6 +317,11 @@ impl LinkRemedyAdvisor {
                  the required headers".to_owned()
             }
         }
+    }
+
+    /// Like [`Self::advice_when_slow`], for a link whose proxy or tunnel hides the network.
+    pub(super) fn advice_when_slow_or_cut(&self) -> String {
+        self.prepend_tunnel_advice(format!("Otherwise, {}", self.advice_when_slow()))
     }
 
     /// Advice for a next hop that cannot keep up with the ingest rate.

@@ -1,7 +1,9 @@
 //! Explains a slow or stalled link by what the kernel has measured on its path.
 
-use crate::LinkStatusView;
+use forwarder::{LinkState, WallTime};
+
 use crate::network::NetworkPathView;
+use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE};
 
 /// From this retransmission ratio on, packet loss can limit TCP's throughput on a long path.
 const LOSSY_RATIO: f64 = 0.02;
@@ -57,6 +59,26 @@ fn explain_loss(link: &LinkStatusView) -> Option<String> {
 /// Whether the network has recently stopped carrying the packets of `link`.
 pub(super) fn is_path_blocked(link: &LinkStatusView) -> bool {
     link.network.as_ref().is_some_and(|path| path.is_blocked)
+}
+
+/// Whether `link` gets no receipts over a connection that may end at a proxy or a tunnel. The kernel then cannot tell a
+/// hung next hop from a broken network.
+pub(super) fn may_be_cut_behind_tunnel(link: &LinkStatusView, now: WallTime) -> bool {
+    let Some(next_hop) = link.next_hops.first() else {
+        return false;
+    };
+    if next_hop.is_behind_proxy {
+        return true;
+    }
+
+    let is_silent = match link.state {
+        LinkState::Stalled => !link.trickles,
+        _ => {
+            let is_receipt_overdue = link.oldest_in_flight_ms.is_some_and(|sent_at| now.since(sent_at) >= MAX_IN_FLIGHT_AGE);
+            is_receipt_overdue && link.slow_metrics_per_second.unwrap_or(0) == 0
+        }
+    };
+    is_silent && next_hop.addresses.iter().any(|address| next_hop.may_be_tunnelled(address))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use forwarder::link_error::LinkErrorKind;
 
 use super::link_advisor::find_failed_endpoint;
-use super::network::{explain_slow_path, is_path_blocked};
+use super::network::{explain_slow_path, is_path_blocked, may_be_cut_behind_tunnel};
 use super::{Component, ComponentKind, ProblemKind, ProblemSubject, StatusProblem};
 use crate::next_hop::{NextHopDetails, NextHopKind};
 use crate::{LinkStatusView, NodeStatus};
@@ -32,25 +32,24 @@ fn find_other_suspect(problem: &StatusProblem, status: &NodeStatus) -> Option<Co
 
 /// The remote end of `link` that has a problem of this `kind`. `None` if the problem is at the local end.
 fn suspected_link_end(kind: ProblemKind, link: &LinkStatusView, status: &NodeStatus) -> Option<Component> {
+    let path_to = |remote: Component| Component::path(&status.name, &remote.name);
+
     match kind {
-        ProblemKind::LinkConnecting | ProblemKind::LinkDown => {
-            let remote = failed_end(link)?;
-            if has_remote_answered(link) {
-                Some(remote)
-            } else {
-                Some(Component::path(&status.name, &remote.name))
-            }
+        ProblemKind::LinkConnecting | ProblemKind::LinkDown if !has_remote_answered(link) => {
+            failed_end(link).map(path_to)
         }
-        ProblemKind::CopyDown => failed_end(link),
+        ProblemKind::LinkConnecting | ProblemKind::LinkDown | ProblemKind::CopyDown => failed_end(link),
         // Either this node has the wrong passcode, or the broker has lost its users.
-        ProblemKind::LoginRejected => {
-            let broker = failed_end(link).filter(|remote| remote.kind == ComponentKind::Broker)?;
-            Some(Component::path(&status.name, &broker.name))
-        }
+        ProblemKind::LoginRejected => failed_end(link)
+            .filter(|remote| remote.kind == ComponentKind::Broker)
+            .map(path_to),
         ProblemKind::LinkSlow if is_path_blocked(link) || explain_slow_path(link).is_some() => {
             let remote =
                 component_at(status, &link.network.as_ref()?.address).or_else(|| receiving_end(link))?;
-            Some(Component::path(&status.name, &remote.name))
+            Some(path_to(remote))
+        }
+        ProblemKind::LinkStalled | ProblemKind::LinkSlow if may_be_cut_behind_tunnel(link, status.now_ms) => {
+            receiving_end(link).map(path_to)
         }
         ProblemKind::AcksOverdue | ProblemKind::ReadersSlow => {
             Some(Component::path_beyond(&receiving_end(link)?.name))
@@ -87,7 +86,17 @@ fn has_remote_answered(link: &LinkStatusView) -> bool {
     let Some(cause) = link.failure_cause() else {
         return false;
     };
-    let is_unanswered = cause.kind.is_network_failure() || cause.kind == LinkErrorKind::NameResolution;
+    let endpoint = find_failed_endpoint(link);
+
+    let is_unanswered = match cause.kind {
+        // Closing at once is what a tunnel or a load balancer does if it cannot reach its target.
+        LinkErrorKind::NameResolution | LinkErrorKind::Proxy | LinkErrorKind::ClosedWithoutResponse => true,
+        LinkErrorKind::Unresponsive => {
+            endpoint.is_some_and(|(next_hop, address)| next_hop.may_be_tunnelled(address))
+        }
+        LinkErrorKind::Other => endpoint.is_some_and(|(next_hop, _)| next_hop.is_behind_proxy),
+        kind => kind.is_network_failure(),
+    };
     !is_unanswered && !is_path_blocked(link)
 }
 

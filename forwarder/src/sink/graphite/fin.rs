@@ -72,6 +72,10 @@ impl GraphiteConnectionFailure {
             Self::Unreachable(unreachable) => unreachable.classify().kind,
             Self::Io(error) if is_timeout_or_no_route(error) => LinkErrorKind::Unreachable,
             Self::HostUnresponsive => LinkErrorKind::PacketsDropped,
+            Self::Io(_) | Self::ClosedEarly | Self::ClosedUnread(_) | Self::PossibleProxyClose => {
+                LinkErrorKind::ClosedWithoutResponse
+            }
+            Self::Timeout(_) => LinkErrorKind::Unresponsive,
             _ => LinkErrorKind::Other,
         }
     }

@@ -35,6 +35,18 @@ pub enum CatchUpPolicy {
     },
 }
 
+/// Why a link would use the default pace, which determines the setting that can speed it up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum DefaultPaceCause {
+    /// A node that writes to Graphite has neither `graphite_web` nor `max_rate`.
+    #[default]
+    NoSetting,
+    /// Those nodes have a setting, so their reports must be missing.
+    NoReports,
+    /// The link cannot learn the pace of those nodes.
+    NoFeedback,
+}
+
 /// The pace settings of a link, derived from the topology.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PaceSettings {
@@ -44,6 +56,8 @@ pub struct PaceSettings {
     pub floor: f64,
     /// The number of nodes that read the same queue, including this one. 1 for a link that sends.
     pub readers: u32,
+    /// Why the link would use the default pace.
+    pub default_cause: DefaultPaceCause,
 }
 
 impl Default for PaceSettings {
@@ -52,6 +66,7 @@ impl Default for PaceSettings {
             policy: CatchUpPolicy::Unpaced,
             floor: DATABASE_FLOOR,
             readers: 1,
+            default_cause: DefaultPaceCause::NoSetting,
         }
     }
 }
@@ -111,6 +126,7 @@ impl CatchUpPlan {
             policy: database_policy(&consumer.database, consumer.pacing),
             floor: paths.floor(&consumer.name, &[&database]),
             readers: paths.graph.count_competing_readers(&consumer.from, &consumer.queue),
+            default_cause: default_cause_at_writer(&consumer.database),
         };
         self.paces.insert(consumer.name.clone(), pace);
 
@@ -134,6 +150,7 @@ impl CatchUpPlan {
                 policy: CatchUpPolicy::ReplaysOnly,
                 floor: paths.floor(&agent.name, &databases),
                 readers: paths.graph.count_competing_readers(&link.from, &link.queue),
+                default_cause: default_cause_before(&paths.nodes, &[&agent.name]),
             };
             self.paces.insert(link.name.clone(), pace);
         }
@@ -149,6 +166,7 @@ impl CatchUpPlan {
                 if let Some((upstream, database)) = link.upstream.database().zip(database) {
                     pace.policy = database_policy(upstream, link.pacing);
                     pace.floor = paths.floor(&agent.name, &[&database]);
+                    pace.default_cause = default_cause_at_writer(upstream);
                     if let Some(graphite) = upstream.graphite() {
                         self.watch_carbon(paths, &name, graphite, &database);
                     }
@@ -158,6 +176,7 @@ impl CatchUpPlan {
                     let next_hops: Vec<_> = link.to.iter().map(String::as_str).collect();
                     pace.policy = policy_for_readers(&paths.nodes, link, &next_hops);
                     pace.floor = paths.floor(&agent.name, &paths.databases_behind(&next_hops));
+                    pace.default_cause = default_cause_before(&paths.nodes, &next_hops);
                 }
                 self.paces.insert(name, pace);
             }
@@ -284,6 +303,23 @@ fn database_policy(database: &DatabaseUpstream, pacing: LinkPacing) -> CatchUpPo
     }
 }
 
+fn default_cause_at_writer(database: &DatabaseUpstream) -> DefaultPaceCause {
+    if database.graphite().is_some_and(|graphite| graphite.web.is_some()) {
+        DefaultPaceCause::NoReports
+    } else {
+        DefaultPaceCause::NoSetting
+    }
+}
+
+/// The cause for a link to agents, which report no pace.
+fn default_cause_before(paths: &RemoteWritePathNodes, agents: &[&str]) -> DefaultPaceCause {
+    if agents.iter().any(|agent| paths.leads_to_default_pace(agent)) {
+        DefaultPaceCause::NoSetting
+    } else {
+        DefaultPaceCause::NoFeedback
+    }
+}
+
 /// The pace of a `link` that sends to `queue` at a broker.
 fn broker_pace<'m>(
     paths: &PathsToGraphite<'m>,
@@ -305,6 +341,16 @@ fn broker_pace<'m>(
             consumers.push(consumer);
         }
     }
+
+    pace.default_cause = if consumers.is_empty() {
+        default_cause_before(&paths.nodes, &readers)
+    } else if !paths.graph.expects_acks(link, queue) {
+        DefaultPaceCause::NoFeedback
+    } else if readers.iter().any(|reader| paths.nodes.leads_to_default_pace(reader)) {
+        DefaultPaceCause::NoSetting
+    } else {
+        DefaultPaceCause::NoReports
+    };
 
     let may_use_default_pace =
         |consumer: &&Consumer| database_policy(&consumer.database, consumer.pacing) == CatchUpPolicy::Default;
@@ -389,6 +435,33 @@ mod tests {
 
     const DEFAULT: CatchUpPolicy = CatchUpPolicy::Default;
 
+    #[test]
+    fn graphite_web_is_missing_only_where_it_would_speed_up_the_link() {
+        use DefaultPaceCause::{NoFeedback, NoReports, NoSetting};
+
+        let web = ", graphite_web: 'http://g'";
+        for (acks, setting, expected) in [
+            ("end-to-end", "", [NoSetting, NoSetting, NoSetting]),
+            ("end-to-end", web, [NoFeedback, NoReports, NoReports]),
+            ("broker", "", [NoSetting, NoFeedback, NoSetting]),
+            ("broker", web, [NoFeedback, NoFeedback, NoReports]),
+        ] {
+            let mesh = Topology::parse(&format!(
+                "mesh: m
+brokers: {{ mq: {{ urls: [stomp://mq], acks: {acks} }} }}
+agents:
+  site: {{ host: site, forward: {{ to: hub }} }}
+  hub: {{ host: hub, open: true, listen: {{ stomp: 0.0.0.0:1 }}, forward: {{ to: mq }} }}
+consumers: {{ c: {{ from: mq, graphite: [g]{setting} }} }}"
+            ))
+            .unwrap();
+
+            let causes = [("site", "hub"), ("hub", "mq"), ("c", "c")]
+                .map(|(node, link)| CatchUpPlan::for_node(&mesh, node).paces[link].default_cause);
+            assert_eq!(causes, expected, "{acks}{setting}");
+        }
+    }
+
     fn plan(agents: &str, consumers: &str, node: &str) -> CatchUpPlan {
         let text = format!(
             "mesh: m\nbrokers: {{ mq: {{ urls: [stomp://mq] }} }}\nagents: {{ {agents} }}\nconsumers: {{ {consumers} }}"
@@ -472,7 +545,11 @@ mod tests {
             ("c1", 250.0, 2),
         ] {
             let paces = Vec::from_iter(plan(agents, consumers, node).paces.into_values());
-            assert_eq!(paces, [PaceSettings { policy: DEFAULT, floor, readers }], "{node}");
+            assert_eq!(
+                paces,
+                [PaceSettings { policy: DEFAULT, floor, readers, ..PaceSettings::default() }],
+                "{node}"
+            );
         }
     }
 

@@ -49,12 +49,12 @@ pub use self::replay::state::{
 };
 pub use self::replay::{LinkContactObserver, ReplayManager};
 pub use self::watermark::{
-    AgentDowntime, Arrivals, BacklogOutlook, ClockOffsets, CompetitorSnapshot, FEED_LAG_THRESHOLD,
-    FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute, OriginArrivals,
-    OriginOutlooks, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict, OverdueMessages,
-    ProcessedMessageQuery, SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason, UnverifiedRange,
-    WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan, WatermarkSnapshot, WatermarkTracker,
-    to_local_time,
+    AgentDowntime, Arrivals, BacklogLimit, BacklogOutlook, ClockOffsets, CompetitorSnapshot,
+    FEED_LAG_THRESHOLD, FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute,
+    OriginArrivals, OriginOutlooks, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict,
+    OverdueMessages, ProcessedMessageQuery, SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason,
+    UnverifiedRange, WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan, WatermarkSnapshot,
+    WatermarkTracker, to_local_time,
 };
 #[cfg(feature = "test-util")]
 pub use self::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};

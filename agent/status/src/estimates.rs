@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::WallTime;
-use pipeline::delivery::{LATE_THRESHOLD, OriginOutlooks, WatermarkSnapshot};
+use pipeline::delivery::{BacklogLimit, LATE_THRESHOLD, OriginOutlooks, WatermarkSnapshot};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::PeerView;
@@ -35,6 +35,9 @@ pub struct SpoolEstimate {
     /// The time until the agent blocks its producers or drops metrics. 0 once that time has passed, and `None` if it
     /// received no metrics.
     pub full_seconds: Option<u64>,
+    /// The limit that the agent reaches then.
+    #[serde(skip_serializing_if = "BacklogLimit::is_spool")]
+    pub(crate) limit: BacklogLimit,
 }
 
 impl SpoolEstimate {
@@ -49,8 +52,12 @@ impl SpoolEstimate {
                 estimate.waiting_metrics = estimate.waiting_metrics.saturating_add(outlook.waiting_metrics);
             }
 
-            let full_seconds = outlooks.get(sender).and_then(|outlook| outlook.full_seconds);
-            estimate.full_seconds = estimate.full_seconds.into_iter().chain(full_seconds).min();
+            if let Some(outlook) = outlooks.get(sender)
+                && outlook.full_seconds.unwrap_or(u64::MAX) < estimate.full_seconds.unwrap_or(u64::MAX)
+            {
+                estimate.full_seconds = outlook.full_seconds;
+                estimate.limit = outlook.limit;
+            }
         }
         estimate
     }

@@ -125,6 +125,9 @@ pub struct NodeStatus {
     pub database_restarts: Vec<GraphiteRestartRecord>,
     /// The replays that the node has requested, newest first.
     pub replays: Vec<ReplayRequestProgress>,
+    /// How far back `packetboat replay` can reach from this node. Zero if nothing is held.
+    #[serde(skip)]
+    pub replay_reach: Duration,
     /// carbon's own drops, per `graphite_web`.
     pub carbon: Vec<CarbonDropStatus>,
     /// The links whose `replay_window` would not cover a crash of carbon.
@@ -413,7 +416,7 @@ impl LinkStatusView {
         // The default pace takes as long as the outage, unless the backlog is small. Another pace must be measured first.
         let has_measured_rate = outages::fastest_drain_rate(&self.name, outages).is_some();
         if let Some(limit) = self.catch_up_limit
-            && (limit == CatchUpLimit::Default || !has_measured_rate)
+            && (limit.is_default_pace() || !has_measured_rate)
             && let Some(oldest) = report.oldest_ms
         {
             let seconds_at_min_rate =

@@ -34,7 +34,7 @@ pub struct StatusProblem {
     pub caused_by: Option<Component>,
     /// How urgent the problem is.
     pub severity: Severity,
-    /// The fault and its deadline in an operator's words, such as `sa is cut off and buffering. Spool full in about 3h`.
+    /// The fault and its deadline in an operator's words, such as `us cannot reach eu. Spool full in about 3h`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub headline: Option<String>,
     /// Where the problem was observed, such as `link eu`.

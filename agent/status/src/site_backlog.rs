@@ -185,6 +185,7 @@ impl BacklogEvidence<'_> {
                 .iter()
                 .filter_map(|link| link.queued_lines_by_origin.get(origin));
             let queued_lines = counts.map(|lines| lines.max(&0).unsigned_abs()).sum();
+            outlook.is_upstream = outlook.is_estimated || outlook.waiting_metrics > queued_lines;
             outlook.waiting_metrics = outlook.waiting_metrics.saturating_add(queued_lines);
             if queued_lines > 0 {
                 outlook.oldest_seconds = outlook.oldest_seconds.max(own_outlook.oldest_seconds);
@@ -198,6 +199,7 @@ impl BacklogEvidence<'_> {
             // If this node is cut off, the site's metrics pile up here.
             if !outlook.is_estimated {
                 outlook.full_seconds = own_outlook.full_seconds;
+                outlook.limit = own_outlook.limit;
             }
         }
 
@@ -239,8 +241,10 @@ impl BacklogEvidence<'_> {
         let mut total = BacklogOutlook::default();
         for link in links {
             let outlook = self.forecast.outlook(self.spool, link, self.now);
+            let earliest = std::cmp::min_by_key(total, outlook, |it| it.full_seconds.unwrap_or(u64::MAX));
             total = BacklogOutlook {
-                full_seconds: total.full_seconds.into_iter().chain(outlook.full_seconds).min(),
+                full_seconds: earliest.full_seconds,
+                limit: earliest.limit,
                 waiting_metrics: total.waiting_metrics + outlook.waiting_metrics,
                 oldest_seconds: total.oldest_seconds.max(outlook.oldest_seconds),
                 metrics_per_minute: total.metrics_per_minute + outlook.metrics_per_minute,

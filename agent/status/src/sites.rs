@@ -148,6 +148,11 @@ impl SiteMonitor {
             late_feed: feeds::describe_late_feed(site, site_time),
             has_stall_timer_expired: stall_timer.has_expired(),
             has_recent_batches: self.progress.has_recent_batches(key, now),
+            is_advancing: self.progress.is_advancing(key, now),
+            keeps_own_pace: site
+                .feeds
+                .iter()
+                .any(|feed| feed.config.broker.is_some() && !feed.config.has_end_to_end_acks),
             is_queued_behind_backlog: self.progress.is_queued_behind_backlog(key, now),
             eta: self.progress.eta(key, now),
             is_hidden_by_writer_outage: observation.is_hidden_by_local_outage,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use topology::catch_up::CatchUpPolicy;
+use topology::catch_up::{CatchUpPolicy, DefaultPaceCause};
 
 use super::{CacheFeedback, CatchUpPacer, PacerState, round_to_u32};
 
@@ -23,9 +23,20 @@ pub enum CatchUpLimit {
     Consumers,
     /// The link's `max_bandwidth`.
     Bandwidth,
-    /// The default pace.
+    /// The default pace, because the reports of `graphite_web` or of the consumers are missing.
+    NoReports,
+    /// The default pace, because the link cannot learn the pace of the node that writes to Graphite.
+    NoFeedback,
+    /// The default pace, because that node has no setting.
     #[serde(other)]
     Default,
+}
+
+impl CatchUpLimit {
+    /// Whether this is the default pace, for whatever reason.
+    pub fn is_default_pace(self) -> bool {
+        matches!(self, Self::NoReports | Self::NoFeedback | Self::Default)
+    }
 }
 
 /// How the pace currently affects a link.
@@ -104,7 +115,11 @@ impl PacerState {
             (_, Some(CacheFeedback { is_cache_full: true, .. })) => Some(CatchUpLimit::CacheFull),
             (_, Some(CacheFeedback { extra_rate: Some(_), .. })) => Some(CatchUpLimit::Cache),
             (_, Some(CacheFeedback { extra_rate: None, .. })) => Some(CatchUpLimit::Consumers),
-            (_, None) => Some(CatchUpLimit::Default),
+            (_, None) => Some(match self.settings.default_cause {
+                DefaultPaceCause::NoSetting => CatchUpLimit::Default,
+                DefaultPaceCause::NoReports => CatchUpLimit::NoReports,
+                DefaultPaceCause::NoFeedback => CatchUpLimit::NoFeedback,
+            }),
         }
     }
 }

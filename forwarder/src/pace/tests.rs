@@ -11,7 +11,7 @@ const BATCH_LINES: u64 = 100;
 
 fn pacer(policy: CatchUpPolicy, floor: f64, readers: u32) -> CatchUpPacer {
     let pacer = CatchUpPacer::new("eu");
-    pacer.configure(PaceSettings { policy, floor, readers });
+    pacer.configure(PaceSettings { policy, floor, readers, ..PaceSettings::default() });
     pacer
 }
 

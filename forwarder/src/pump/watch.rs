@@ -510,9 +510,14 @@ impl LinkWatch {
         self.inner.observer.on_confirmed(batch.lines, latency, age);
     }
 
+    /// Records that the link probes its next hop while it is idle. Being idle then does not end a stall.
+    pub fn expect_probes(&self) {
+        self.lock_data().sends_probes = true;
+    }
+
     /// Records that the sink has sent a probe.
     pub(crate) fn on_probe_sent(&self) {
-        self.lock_data().sends_probes = true;
+        self.expect_probes();
         self.in_flight_tracker().insert_probe();
     }
 

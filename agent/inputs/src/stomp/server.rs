@@ -319,6 +319,16 @@ async fn run_session(
             .map(|error| (peer, error));
     }
 
+    // The status reports a node that is cut off as silent, and not as a faulty client of this one.
+    let is_peer_cut_off = session_reader.is_peer()
+        && matches!(
+            reader_stop_reason,
+            SessionReaderStopReason::ClientClosed { .. }
+                | SessionReaderStopReason::Rejected(
+                    StompSessionRejection::HeartbeatTimeout(_) | StompSessionRejection::FrameTimeout(_)
+                )
+        );
+
     // Drop the session before the remaining output is written, so that its leased batches go to other subscribers
     // immediately and it blocks no one.
     let (mut reader, _permit) = session_reader.into_reader_and_permit();
@@ -334,7 +344,13 @@ async fn run_session(
     if !is_client_gone {
         discard_until_closed(&mut reader).await;
     }
-    session_error_message(peer, reader_stop_reason, writer_stop_reason).map(|error| (peer, error))
+
+    let error = session_error_message(peer, reader_stop_reason, writer_stop_reason)?;
+    if is_peer_cut_off {
+        tracing::info!(%peer, reason = error, "stomp session ended");
+        return None;
+    }
+    Some((peer, error))
 }
 
 /// Runs the dispatcher once there is a subscription. Never returns before the session ends.

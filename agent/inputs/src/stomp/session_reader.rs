@@ -245,6 +245,11 @@ impl<R: ConnectionReadHalf> StompSessionReader<R> {
             .on_reload(Arc::clone(&self.backend.settings), permissions)
     }
 
+    /// Whether the client is another node.
+    pub(super) fn is_peer(&self) -> bool {
+        self.session.is_peer()
+    }
+
     /// Drops everything but the reader and the permit that counts the connection.
     pub(super) fn into_reader_and_permit(self) -> (R, Option<Box<ConnectionPermit>>) {
         (self.reader, self.client.permit)

@@ -1,6 +1,7 @@
 //! The delivery state as the `status` crate gets it: it can be read, but not changed.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use forwarder::WallTime;
 
@@ -38,6 +39,11 @@ impl ReadOnlyDelivery {
     /// Whether this node's spool is currently delivering a replay.
     pub fn is_replay_advancing(&self) -> bool {
         self.0.replays.is_advancing()
+    }
+
+    /// How far back `packetboat replay` can reach.
+    pub fn replay_reach(&self) -> Duration {
+        self.0.replays.manual_reach()
     }
 
     /// Whether an operator has successfully replayed the deliveries from `first` to `last`, from all sites.

@@ -143,6 +143,11 @@ impl ReplayManager {
         self.update_coordinator(|coordinator| coordinator.start_manual(range, site, now))
     }
 
+    /// How far back an operator's replay can reach.
+    pub fn manual_reach(&self) -> Duration {
+        self.coordinator.lock().plan.manual_reach()
+    }
+
     /// Whether an operator has successfully replayed the deliveries from `first` to `last`, from all sites.
     pub fn was_replayed_manually(&self, first: WallTime, last: WallTime) -> bool {
         self.coordinator

@@ -63,7 +63,7 @@ use in_progress::InProgressMessages;
 pub use message::{OriginWatermarks, WatermarkMessage};
 use message::{WatermarkClaim, advance_watermarks};
 use outlook::{AgentContact, DatedOutlook};
-pub use outlook::{BacklogOutlook, OriginOutlooks};
+pub use outlook::{BacklogLimit, BacklogOutlook, OriginOutlooks};
 pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::connect::ProxyError;
 use forwarder::connect::{CONNECT_TIMEOUT, UnreachableError};
 use forwarder::stomp::StompEndpointConnectError;
 use parking_lot::Mutex;
@@ -450,6 +451,8 @@ pub(super) struct SimulatedBrokerConnector {
     path: SimulatedNetwork,
     /// The firewall drops all packets while it is closed.
     pub(super) firewall: Gate,
+    /// The node's proxy refuses connections while it is closed.
+    pub(super) proxy: Gate,
     pub(super) node: String,
 }
 
@@ -459,6 +462,7 @@ impl SimulatedBrokerConnector {
             broker,
             path,
             firewall: Gate::default(),
+            proxy: Gate::default(),
             node: node.to_owned(),
         }
     }
@@ -532,6 +536,10 @@ impl SimulatedConnect for SimulatedBrokerConnector {
             endpoint: endpoint.clone(),
             attempts: vec![(Some(SocketAddr::from(([127, 0, 0, 1], endpoint.port))), kind.into())],
         };
+        if self.proxy.is_closed() {
+            let reason = "connection refused".to_owned();
+            return Err(ProxyError::ToProxy { proxy: "http://proxy:3128".to_owned(), reason }.into());
+        }
         if timeout(CONNECT_TIMEOUT, self.firewall.wait_until_open())
             .await
             .is_err()

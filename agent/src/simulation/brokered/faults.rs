@@ -14,6 +14,7 @@ mod checks;
 mod deployment;
 mod figures;
 mod views;
+mod words;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,8 +24,8 @@ use tokio::time::Instant;
 
 use self::checks::Timeline;
 use self::deployment::Fault::{
-    self, BrokerAlarm, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, FastClock, Hung, LostUsers,
-    Rebuilt, SlowClock, SlowToRespond, WrongPassword,
+    self, BrokerAlarm, CutOff, CutOffFromBroker, CutOffFromGraphite, Dead, DeadProxy, FastClock, Hung,
+    LostUsers, Rebuilt, SlowClock, SlowToRespond, WrongPassword,
 };
 use self::deployment::{BROKER, CONSUMER_1, CONSUMER_2, DMZ, GRAPHITE, ReferenceDeployment, SA, TICK, US};
 use crate::simulation::{number_from_env, run_in_virtual_time};
@@ -56,6 +57,7 @@ fault_table! {
     site_hung:                      [Hung(US)]                       => [node(US)];
     site_cut_off:                   [CutOff(US)]                     => [node(US)];
     site_cut_off_from_broker:       [CutOffFromBroker(US)]           => [path(US, BROKER)];
+    site_proxy_dead:                [DeadProxy(US)]                  => [path(US, BROKER)];
     site_wrong_password:            [WrongPassword(US)]              => [node(US)];
     site_slow_to_respond:           [SlowToRespond(US)]              => [];
     site_slow_clock:                [SlowClock(US)]                  => [node(US)];
@@ -64,6 +66,7 @@ fault_table! {
     dmz_dead:                       [Dead(DMZ)]                      => [node(DMZ)];
     dmz_hung:                       [Hung(DMZ)]                      => [node(DMZ)];
     dmz_cut_off:                    [CutOff(DMZ)]                    => [node(DMZ)];
+    dmz_proxy_dead:                 [DeadProxy(DMZ)]                 => [node(DMZ)];
     dmz_wrong_password:             [WrongPassword(DMZ)]             => [node(DMZ)];
     dmz_slow_clock:                 [SlowClock(DMZ)]                 => [node(DMZ)];
     dmz_fast_clock:                 [FastClock(DMZ)]                 => [node(DMZ)];
@@ -80,6 +83,7 @@ fault_table! {
     consumer_cut_off:               [CutOff(CONSUMER_2)]             => [node(CONSUMER_2)];
     consumer_cut_off_from_broker:   [CutOffFromBroker(CONSUMER_2)]   => [path(CONSUMER_2, BROKER)];
     consumer_cut_off_from_graphite: [CutOffFromGraphite(CONSUMER_2)] => [path(CONSUMER_2, GRAPHITE)];
+    consumer_proxy_dead:            [DeadProxy(CONSUMER_2)]          => [path(CONSUMER_2, BROKER)];
     consumer_wrong_password:        [WrongPassword(CONSUMER_2)]      => [node(CONSUMER_2)];
     consumer_slow_clock:            [SlowClock(CONSUMER_2)]          => [node(CONSUMER_2)];
     consumer_fast_clock:            [FastClock(CONSUMER_2)]          => [node(CONSUMER_2)];

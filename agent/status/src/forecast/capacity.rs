@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use forwarder::WallTime;
-use pipeline::delivery::BacklogOutlook;
+use pipeline::delivery::{BacklogLimit, BacklogOutlook};
 use spool::{SpoolLinkReport, SpoolReport};
 
 use super::ingest_rate::IngestRate;
@@ -90,7 +90,10 @@ impl SpoolCapacity {
         let free_bytes = if report.is_full { 0 } else { report.remaining_bytes() };
         let spool_seconds = self.seconds_to_fill(free_bytes as f64, self.accepted_lines.expected());
         let link_rate = self.expected_rate(&link.name);
-        let seconds = spool_seconds.min(self.seconds_until_link_limit(link, link_rate, now));
+        let (seconds, limit) = match self.first_link_limit(link, link_rate, now) {
+            Some((seconds, limit)) if seconds < spool_seconds => (seconds, limit),
+            _ => (spool_seconds, BacklogLimit::Spool),
+        };
         let is_warming_up = self.accepted_lines.is_warming_up();
 
         BacklogOutlook {
@@ -99,7 +102,8 @@ impl SpoolCapacity {
             oldest_seconds: link.queued_since_ms.map_or(0, |time| now.since(time).as_secs()),
             metrics_per_minute: floor_seconds(link_rate * 60.0).unwrap_or(0),
             is_warming_up,
-            is_estimated: false,
+            limit,
+            ..BacklogOutlook::default()
         }
     }
 
@@ -125,8 +129,9 @@ impl SpoolCapacity {
         let mut total_rate = 0.0;
         let mut highest_rate = 0.0_f64;
         for &(link, rate) in growth_rates {
-            let stops_growing_earlier =
-                self.seconds_until_link_limit(link, rate, now) < self.seconds_to_fill(free_bytes, rate);
+            let stops_growing_earlier = self
+                .first_link_limit(link, rate, now)
+                .is_some_and(|(seconds, _)| seconds < self.seconds_to_fill(free_bytes, rate));
             if !stops_growing_earlier {
                 total_rate += rate;
                 highest_rate = highest_rate.max(rate);
@@ -139,22 +144,29 @@ impl SpoolCapacity {
     }
 
     /// Seconds until `link` reaches its own `max_size` or `max_age`, or the `max_size` of its queue.
-    fn seconds_until_link_limit(&self, link: &SpoolLinkReport, lines_per_second: f64, now: WallTime) -> f64 {
-        let mut seconds = f64::INFINITY;
+    fn first_link_limit(
+        &self,
+        link: &SpoolLinkReport,
+        lines_per_second: f64,
+        now: WallTime,
+    ) -> Option<(f64, BacklogLimit)> {
         if lines_per_second <= 0.0 {
-            return seconds;
+            return None;
         }
 
+        let mut limits = Vec::new();
         if let Some(max_bytes) = link.max_backlog_bytes {
             let free_bytes = max_bytes.saturating_sub(link.backlog.estimated_file_bytes());
-            seconds =
-                free_bytes as f64 / (lines_per_second * self.bytes_per_line(&self.compacted_limit_bytes));
+            let bytes_per_second = lines_per_second * self.bytes_per_line(&self.compacted_limit_bytes);
+            limits.push((free_bytes as f64 / bytes_per_second, BacklogLimit::MaxSize));
         }
         if let Some(max_age) = link.max_age {
             let age = now.since(link.oldest_ms.unwrap_or(now));
-            seconds = seconds.min(max_age.saturating_sub(age).as_secs_f64());
+            limits.push((max_age.saturating_sub(age).as_secs_f64(), BacklogLimit::MaxAge));
         }
-        seconds
+        limits
+            .into_iter()
+            .min_by(|first, second| first.0.total_cmp(&second.0))
     }
 
     fn seconds_to_fill(&self, bytes: f64, lines_per_second: f64) -> f64 {
@@ -266,9 +278,18 @@ mod tests {
         let mut spool = SimulatedSpool::new(true);
         spool.run(2, 100);
 
+        let deadline = |spool: &SimulatedSpool| {
+            let outlook = spool
+                .capacity
+                .outlook(&spool.report, &spool.report.links[0], WallTime(0));
+            (outlook.full_seconds, outlook.limit)
+        };
+
+        spool.report.links[0].max_age = Some(Duration::from_secs(24 * 3600));
+        assert_eq!(deadline(&spool), (Some(4854), BacklogLimit::Spool));
         spool.report.links[0].max_backlog_bytes = Some(260_100);
-        assert_eq!(spool.full_seconds(), Some(1000));
+        assert_eq!(deadline(&spool), (Some(1000), BacklogLimit::MaxSize));
         spool.report.links[0].max_age = Some(Duration::from_secs(600));
-        assert_eq!(spool.full_seconds(), Some(600));
+        assert_eq!(deadline(&spool), (Some(600), BacklogLimit::MaxAge));
     }
 }

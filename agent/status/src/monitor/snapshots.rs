@@ -160,6 +160,7 @@ impl NodeMonitor {
             downtimes: snapshot.downtimes,
             database_restarts: replay_state.restarts,
             replays: replay_state.replays,
+            replay_reach: self.0.delivery.replay_reach(),
             carbon: self.unrepaired_carbon_drops(),
             short_replay_windows: self.0.delivery.short_replay_windows(),
             acks: self.0.delivery.acks(),

@@ -102,8 +102,10 @@ impl NodeMonitor {
                 let is_waiting = link
                     .oldest_ms
                     .is_some_and(|oldest| now.since(oldest) >= MAX_IN_FLIGHT_AGE);
-                // A link that waits for the consumers is not stalled at its next hop.
-                if is_waiting && !paced_links.contains(&link.name) {
+                // A link that waits for the consumers is idle, so only its probes show the state of its next hop.
+                if paced_links.contains(&link.name) {
+                    watch.expect_probes();
+                } else if is_waiting {
                     waiting_lines = link.queued_lines();
                 }
             }

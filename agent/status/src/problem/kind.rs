@@ -33,7 +33,9 @@ pub enum ProblemKind {
     EndpointDown,
     /// A link's batches wait long for their receipts.
     LinkSlow,
-    /// A link is delivering a backlog.
+    /// A link has a backlog that is not seen to shrink, but it is too early to call the link slow.
+    LinkBacklogged,
+    /// A link's backlog is shrinking.
     LinkCatchingUp,
     /// An operator has paused a link.
     LinkPaused,
@@ -69,7 +71,7 @@ pub enum ProblemKind {
     SpoolFilling,
     /// The spool could not buffer an ordinary outage.
     SpoolTooSmall,
-    /// An agent has been cut off for longer than it expected its spool to last.
+    /// An agent has been silent for longer than it expected to buffer its metrics.
     SpoolEstimatedFull,
     /// Another process holds a read transaction on the spool, so its write-ahead log fills the space.
     SpoolBlockedByReader,
@@ -95,7 +97,7 @@ pub enum ProblemKind {
     SiteStalled,
     /// A site's watermark is old, but has not stalled.
     SiteBehind,
-    /// A site is delivering its backlog.
+    /// A site's backlog is shrinking.
     SiteCatchingUp,
     /// Only set-aside batches hold the watermark back.
     SiteSetAside,

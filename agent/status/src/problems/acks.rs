@@ -7,6 +7,7 @@ use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
 use spool::{LinkMode, SpoolLinkReport};
 
+use super::backlog::format_backlog;
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
 use super::{
@@ -160,11 +161,11 @@ pub(super) fn diagnose_overdue_acks(status: &NodeStatus, report: &SpoolLinkRepor
         return None;
     }
 
-    let count = format_metric_count(report.unacknowledged_lines());
-    let mut text = format!("{count} at the broker unacknowledged, oldest {}", format_age(status, since));
-    if report.backlog.lines != 0 {
-        text += &format!("; {} waiting", format_metric_count(report.backlog.lines));
-    }
+    let text = format!(
+        "messages at the broker unacknowledged for {}; {}",
+        format_age(status, since),
+        format_backlog(report)
+    );
 
     let remedy = silent_readers_remedy(status, report).unwrap_or_else(|| {
         let advice =

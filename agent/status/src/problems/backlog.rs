@@ -10,7 +10,10 @@ use spool::SpoolLinkReport;
 use super::acks::diagnose_overdue_acks;
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
-use super::network::{explain_saturation, explain_slow_path, is_path_blocked, may_be_cut_behind_tunnel};
+use super::network::{
+    explain_saturation, explain_slow_path, is_next_hop_silent, is_path_blocked, may_be_cut_behind_tunnel,
+};
+use super::sites::CHECK_AGAIN_ADVICE;
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count};
 use crate::problem::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
 use crate::{LinkStatusView, NodeStatus, floor_seconds};
@@ -24,6 +27,9 @@ enum Trend {
     InBackoff,
     /// It is old, and is not shrinking.
     FallingBehind,
+    /// It is not shrinking, but may start to.
+    Undecided,
+    /// It is measurably shrinking.
     CatchingUp,
 }
 
@@ -62,7 +68,8 @@ pub(super) fn diagnose_backlog(
         // The problem about overdue acknowledgements already includes the backlog.
         _ if bottleneck == Bottleneck::Readers && diagnose_overdue_acks(status, report).is_some() => None,
         Trend::FallingBehind => Some(backlog.not_keeping_up(bottleneck)),
-        Trend::CatchingUp => Some(backlog.catching_up(bottleneck)),
+        Trend::Undecided => Some(backlog.not_shrinking_yet(bottleneck)),
+        Trend::CatchingUp => Some(backlog.catching_up()),
     }
 }
 
@@ -99,14 +106,16 @@ impl Backlog<'_> {
         let batches = u64::try_from(self.report.backlog.batches).unwrap_or(0);
         if (1..=self.report.batches_in_backoff as u64).contains(&batches) {
             Trend::InBackoff
-        } else if self.age() >= LATE_AGE && (bottleneck == Bottleneck::Path || self.is_not_shrinking()) {
+        } else if self.age() >= LATE_AGE && (bottleneck == Bottleneck::Path || self.is_falling_behind()) {
             Trend::FallingBehind
-        } else {
+        } else if self.drain_seconds().is_some() && bottleneck != Bottleneck::Path {
             Trend::CatchingUp
+        } else {
+            Trend::Undecided
         }
     }
 
-    fn is_not_shrinking(&self) -> bool {
+    fn is_falling_behind(&self) -> bool {
         // A replay is slow on purpose. Its writer reports it if it is overdue.
         if self.report.replay_lines.is_some() && self.report.backlog.batches <= MAX_REPLAY_STEP_BATCHES {
             return false;
@@ -120,16 +129,15 @@ impl Backlog<'_> {
     }
 
     fn in_backoff(&self) -> StatusProblem {
-        let count = format_metric_count(self.report.backlog.lines);
+        let count = format_metric_count(self.report.queued_lines().cast_signed());
         let text = format!("{count} in retry backoff: the next hop closed the connection on receiving them");
         let remedy = "they are retried automatically; check the next hop's log for the cause".to_owned();
         self.problem(ProblemKind::BatchesInBackoff, Severity::Warning, text, remedy)
     }
 
     fn not_keeping_up(&self, bottleneck: Bottleneck) -> StatusProblem {
-        let Self { status, link, report, oldest } = *self;
-        let count = format_metric_count(report.backlog.lines);
-        let mut text = format!("not keeping up: {count} waiting, oldest {}", format_age(status, oldest));
+        let Self { status, link, report, .. } = *self;
+        let mut text = format!("not keeping up: {}", format_backlog_with_age(status, report));
         if link.growth_per_second > 0.0 {
             let format_rate = |rate: f64| format_thousands(floor_seconds(rate.round()).unwrap_or(0));
             text += &format!(
@@ -153,20 +161,28 @@ impl Backlog<'_> {
         self.problem(ProblemKind::ReadersSlow, Severity::Warning, text, remedy)
     }
 
-    fn catching_up(&self, bottleneck: Bottleneck) -> StatusProblem {
-        let mut text = format!("catching up: {} waiting", format_metric_count(self.report.backlog.lines));
-        if let Some(lines @ 1..) = self.report.replay_lines {
-            text += &format!(", including a replay of {}", format_metric_count(lines.cast_signed()));
-        }
+    fn not_shrinking_yet(&self, bottleneck: Bottleneck) -> StatusProblem {
+        let Self { status, link, report, .. } = *self;
+        let text = format!("backlog not shrinking yet: {}", format_backlog_with_age(status, report));
+
+        let remedy = if bottleneck == Bottleneck::Path {
+            slow_link_remedy(status, link)
+        } else if is_next_hop_silent(link, status.now_ms) {
+            LinkRemedyAdvisor::for_failure(link, &status.name).advice_when_stalled()
+        } else if link.slow_metrics_per_second.is_some() {
+            slow_link_remedy(status, link)
+        } else {
+            append_pace(CHECK_AGAIN_ADVICE, self.limit())
+        };
+        self.problem(ProblemKind::LinkBacklogged, Severity::Info, text, remedy)
+    }
+
+    fn catching_up(&self) -> StatusProblem {
+        let mut text = format!("catching up: {}", format_backlog(self.report));
         if let Some(seconds) = self.drain_seconds() {
             text += &format!(", ETA {}", rounded_seconds(seconds));
         }
-
-        let remedy = match bottleneck {
-            Bottleneck::Path => slow_link_remedy(self.status, self.link),
-            Bottleneck::Readers | Bottleneck::Link => self.explain_catch_up(),
-        };
-        self.problem(ProblemKind::LinkCatchingUp, Severity::Info, text, remedy)
+        self.problem(ProblemKind::LinkCatchingUp, Severity::Info, text, self.explain_catch_up())
     }
 
     fn explain_catch_up(&self) -> String {
@@ -183,15 +199,42 @@ impl Backlog<'_> {
             return format!("{order}, but {explanation}");
         }
 
-        let limit = link
+        append_pace(&format!("no action needed; {order}"), self.limit())
+    }
+
+    /// The limit that is holding the backlog back.
+    fn limit(&self) -> Option<CatchUpLimit> {
+        self.link
             .catch_up_limit
-            .filter(|&limit| link.is_paced || limit == CatchUpLimit::Consumers);
-        append_pace(&format!("no action needed; {order}"), limit)
+            .filter(|&limit| self.link.is_paced || limit == CatchUpLimit::Consumers)
     }
 
     fn problem(&self, kind: ProblemKind, severity: Severity, text: String, remedy: String) -> StatusProblem {
         let subject = ProblemSubject::Link(self.link.name.clone());
         StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(self.oldest)
+    }
+}
+
+/// The backlog of a link as all views count it. A replay is named separately.
+pub(super) fn format_backlog(report: &SpoolLinkReport) -> String {
+    describe_backlog(report, "")
+}
+
+pub(super) fn format_backlog_with_age(status: &NodeStatus, report: &SpoolLinkReport) -> String {
+    match report.waiting_since_ms {
+        Some(since) => describe_backlog(report, &format!(", oldest {}", format_age(status, since))),
+        None => format_backlog(report),
+    }
+}
+
+fn describe_backlog(report: &SpoolLinkReport, age: &str) -> String {
+    let format_lines = |lines: u64| format_metric_count(lines.cast_signed());
+    match (report.waiting_lines(), report.undelivered_replay_lines()) {
+        (waiting, 0) => format!("{} waiting{age}", format_lines(waiting)),
+        (0, replay) => format!("a replay of {}", format_lines(replay)),
+        (waiting, replay) => {
+            format!("{} waiting{age}, and a replay of {}", format_lines(waiting), format_lines(replay))
+        }
     }
 }
 

@@ -9,6 +9,14 @@ pub(super) fn explain_pace(limit: CatchUpLimit) -> &'static str {
             "The catch-up is slow to protect Graphite. To speed it up, set 'graphite_web' or 'max_rate' on the consumer or \
              link that writes to Graphite"
         }
+        CatchUpLimit::NoReports => {
+            "The catch-up is slow to protect Graphite, because no reports on its capacity are arriving. Run `packetboat status` on \
+             the node that writes to Graphite"
+        }
+        CatchUpLimit::NoFeedback => {
+            "The catch-up is slow to protect Graphite, because the sending link cannot learn its capacity. To speed it up, set \
+             'max_rate' on that link, and on the node that writes to Graphite if it keeps the default pace too"
+        }
         CatchUpLimit::Cache => {
             "To protect Graphite, the catch-up is as fast as carbon's cache allows, according to 'graphite_web', and at \
              most as fast as 'max_rate'"

@@ -4,26 +4,39 @@ use std::time::Duration;
 
 use forwarder::RoundedDuration;
 use forwarder::humanize::format_count;
+use pipeline::delivery::BacklogLimit;
 
 use super::{
     Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks,
 };
 use crate::estimates::SpoolEstimate;
 
-/// The problem of an agent whose spool should be full by now.
+/// The problem of an agent whose backlog should have reached a limit by now.
 pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProblem> {
     if !estimate.has_run_out() {
         return None;
     }
 
     let node = replace_backticks(&estimate.node);
-    let subject = ProblemSubject::Other(format!("spool of {node}"));
+    let (part, effect, key) = match estimate.limit {
+        BacklogLimit::Spool => ("spool", "full, so producers are blocked or metrics are dropped", "max_size"),
+        BacklogLimit::MaxSize => (
+            "backlog",
+            "at the max_size of its link or queue, so metrics are dropped or producers are blocked",
+            "max_size",
+        ),
+        BacklogLimit::MaxAge => {
+            ("backlog", "at its link's max_age, so the oldest metrics are dropped", "max_age")
+        }
+    };
+
+    let subject = ProblemSubject::Other(format!("{part} of {node}"));
     let text = format!(
-        "probably full, so producers are blocked or metrics are dropped; estimated from a report {} ago",
+        "probably {effect} if the agent is running; estimated from a report {} ago",
         RoundedDuration(Duration::from_secs(estimate.report_age_seconds))
     );
     let remedy = format!(
-        "Run `packetboat status` on the host of {node}. To gain time, raise the `max_size` that it names there, and reload"
+        "Run `packetboat status` on the host of {node}. To gain time, raise the `{key}` that it names there, and reload"
     );
 
     let problem =
@@ -35,7 +48,7 @@ pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProble
     )
 }
 
-/// Appends an agent's estimated backlog to `problem`, if the problem is that this agent is cut off. Returns that estimate.
+/// Appends an agent's estimated backlog to `problem`, if the problem is that this agent is silent. Returns that estimate.
 pub(crate) fn append_estimate<'e>(
     problem: &mut StatusProblem,
     estimates: &'e [SpoolEstimate],
@@ -47,8 +60,10 @@ pub(crate) fn append_estimate<'e>(
     let estimate = estimates
         .iter()
         .find(|estimate| estimate.node == problem.component.name)?;
-    problem.text +=
-        &format!("; an estimated {} waiting", format_count(estimate.waiting_metrics, "metric", "metrics"));
+    problem.text += &format!(
+        "; an estimated {} waiting if it is running",
+        format_count(estimate.waiting_metrics, "metric", "metrics")
+    );
     Some(estimate)
 }
 

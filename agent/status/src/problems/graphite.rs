@@ -6,7 +6,8 @@ use forwarder::humanize::ShellWord;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::{
-    ContactBreakCause, GraphiteRestartRecord, ReplayRequestProgress, RestartRecoveryState, ShortReplayWindow,
+    ContactBreakCause, GraphiteRestartRecord, ReplayRequestProgress, ReplaySourceState, RestartRecoveryState,
+    ShortReplayWindow,
 };
 
 use super::catch_up::append_pace;
@@ -24,6 +25,9 @@ use crate::{LinkStatusView, NodeStatus};
 const REPLAY_OVERDUE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
 /// A replay that has had to start over this often is not caused by a rolling restart.
 const CRASH_LOOP_ATTEMPTS: u32 = 5;
+
+const NOTHING_HELD: &str = "This node cannot resend those metrics: that needs a long enough 'hold' and, behind a broker, \
+                            end-to-end acknowledgements";
 
 pub(super) fn diagnose_graphite(status: &NodeStatus) -> Vec<StatusProblem> {
     let mut problems: Vec<StatusProblem> = Vec::new();
@@ -131,10 +135,12 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
 
             let text = format!("{cause}; {deliveries} are unverified");
             let reason = replace_backticks(restart.reason.as_deref().unwrap_or_default());
-            let command = format_replay_command(status, restart.first_ms);
-            let remedy = format!(
-                "{reason}. Check the graphs for that period. To resend what the spools still hold, run {command}"
-            );
+            let mut remedy = format!("{reason}. Check the graphs for that period");
+            if !has_replayed_all_that_is_held(status, restart)
+                && let Some(command) = replay_command(status, restart.first_ms, restart.last_ms)
+            {
+                remedy += &format!(". To resend what the spools still hold, run {command}");
+            }
             StatusProblem::new(ProblemKind::DatabaseRestarted, Severity::Warning, subject, text, remedy)
                 .with_phase(ProblemImpactTiming::Past)
         }
@@ -143,6 +149,30 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
 
     let database = link.and_then(receiving_end).unwrap_or_default();
     Some(problem.with_component(database).with_start_time(restart.detected_ms))
+}
+
+/// Whether the automatic replay after `restart` has left nothing that another one could add.
+fn has_replayed_all_that_is_held(status: &NodeStatus, restart: &GraphiteRestartRecord) -> bool {
+    let Some(replay) = status.replays.iter().find(|replay| Some(replay.id) == restart.replay) else {
+        return false;
+    };
+
+    // A consumer leaves out its own copies unless it has evidence of the restart.
+    let has_own_copies = status.spool.links.iter().any(|link| link.held.batches > 0);
+    if has_own_copies && replay.sources.iter().all(|source| source.agent != status.name) {
+        return false;
+    }
+
+    // A replay can also be cut short by a later one.
+    let is_latest = status
+        .replays
+        .iter()
+        .all(|other| other.started_ms <= replay.started_ms);
+    replay.sources.iter().all(|source| match source.state {
+        ReplaySourceState::Done | ReplaySourceState::Unsupported => true,
+        ReplaySourceState::Partial => is_latest && source.rejected == 0,
+        _ => false,
+    })
 }
 
 /// The severity and the remedy of a `replay` over `link`.
@@ -225,16 +255,18 @@ fn carbon_drops_problem(
 ) -> StatusProblem {
     let instances = format_name_list(drops.instances.iter().map(String::as_str));
     let subject = ProblemSubject::Other(format!("carbon {}", replace_backticks(&instances)));
-    let command = format_replay_command(status, replay_from);
-    let remedy = match drops.unreplayed_cause() {
-        None => format!(
-            "{}. If no automatic replay starts once the drops have ended, run {command}. If it gets none of these metrics, \
-             list the others in 'instances' of 'graphite_web'",
-            drops.remedy
-        ),
-        Some(ContactBreakCause::LatePointsDiscarded) => drops.remedy.clone(),
-        Some(_) => format!("{}. Then run {command}", drops.remedy),
+    let mut remedy = drops.remedy.clone();
+    remedy += &match (drops.unreplayed_cause(), replay_command(status, replay_from, drops.last_ms)) {
+        (Some(ContactBreakCause::LatePointsDiscarded), _) => String::new(),
+        (_, None) => format!(". {NOTHING_HELD}"),
+        (None, Some(command)) => {
+            format!(". If no automatic replay starts once the drops have ended, run {command}")
+        }
+        (Some(_), Some(command)) => format!(". Then run {command}"),
     };
+    if drops.unreplayed_cause().is_none() {
+        remedy += ". If it gets none of these metrics, list the others in 'instances' of 'graphite_web'";
+    }
 
     if drops.may_be_duplicates {
         let text = format!(
@@ -261,13 +293,15 @@ fn carbon_drops_problem(
 
 fn missing_counters_problem(status: &NodeStatus, address: &str, error: &str) -> StatusProblem {
     let text = "carbon's counters are not arriving, so it may be dropping metrics".to_owned();
-    let remedy = format!(
+    let mut remedy = format!(
         "{}. Check 'graphite_web' in the topology, its CARBONLINK_HOSTS, that carbon can write to \
-         LOCAL_DATA_DIR, and carbon's MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL. If the graphs have \
-         a gap, run `packetboat replay --dir {} --from 3h`",
+         LOCAL_DATA_DIR, and carbon's MAX_CREATES_PER_MINUTE and CARBON_METRIC_INTERVAL",
         replace_backticks(error),
-        ShellWord::from_path(&status.spool_dir)
     );
+    if !status.replay_reach.is_zero() {
+        let dir = ShellWord::from_path(&status.spool_dir);
+        remedy += &format!(". If the graphs have a gap, run `packetboat replay --dir {dir} --from 3h`");
+    }
     StatusProblem::new(
         ProblemKind::DatabaseCountersMissing,
         Severity::Warning,
@@ -299,19 +333,24 @@ fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap
         "carbon wrote no counters from {} UTC, so it may have dropped metrics",
         format_time_range(gap.first_ms, gap.last_ms, &format_date(status.now_ms))
     );
-    let remedy = format!(
-        "if the graphs have a gap, run {}",
-        format_replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE)
-    );
+    let remedy = match replay_command(status, gap.first_ms - MAX_TIME_IN_CACHE, gap.last_ms) {
+        Some(command) => format!("if the graphs have a gap, run {command}"),
+        None => format!("check the graphs for that period. {NOTHING_HELD}"),
+    };
     let subject = ProblemSubject::Other(format!("graphite-web {address}"));
     StatusProblem::new(ProblemKind::DatabaseCountersMissing, Severity::Warning, subject, text, remedy)
         .with_phase(ProblemImpactTiming::Past)
 }
 
-fn format_replay_command(status: &NodeStatus, from: WallTime) -> String {
-    format!(
+/// The command that resends the deliveries from `first` to `last`. `None` if nothing holds any of them.
+fn replay_command(status: &NodeStatus, first: WallTime, last: WallTime) -> Option<String> {
+    if status.now_ms.since(last) >= status.replay_reach {
+        return None;
+    }
+
+    Some(format!(
         "`packetboat replay --dir {} --from {}`",
         ShellWord::from_path(&status.spool_dir),
-        format_date_time(from).replace(' ', "T")
-    )
+        format_date_time(first).replace(' ', "T")
+    ))
 }

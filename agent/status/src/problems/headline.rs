@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use forwarder::RoundedDuration;
+use pipeline::delivery::BacklogLimit;
 
 use super::estimates::is_silence;
 use super::{ComponentKind, ProblemKind, StatusProblem, format_name_list};
 use crate::NodeStatus;
+use crate::estimates::SpoolEstimate;
 use crate::sites::WatermarkView;
 
 /// A spool that lasts longer than this sets no deadline.
@@ -20,10 +22,62 @@ pub(crate) struct HeadlineFacts<'a> {
     pub(crate) culprit: String,
     /// The nodes that report the problem. For a silence, the nodes that are silent.
     pub(crate) nodes: Vec<&'a str>,
-    /// Whether all silent nodes are presumed to keep accepting metrics.
-    pub(crate) are_buffering: bool,
-    /// The seconds until the spool is full, for each agent whose backlog grows because of the problem.
-    pub(crate) countdowns: Vec<(u64, &'a str)>,
+    /// Whether the reports of all silent nodes have stopped too.
+    pub(crate) are_unheard: bool,
+    /// One for each agent whose backlog grows because of the problem.
+    pub(crate) countdowns: Vec<Countdown<'a>>,
+}
+
+/// The time until the backlog of an agent reaches a limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Countdown<'a> {
+    agent: &'a str,
+    seconds: u64,
+    limit: BacklogLimit,
+    is_estimated: bool,
+}
+
+impl<'a> Countdown<'a> {
+    /// The countdown that an agent reports for its own spool.
+    pub(crate) fn reported(agent: &'a str, full_seconds: Option<u64>) -> Option<Self> {
+        Some(Self {
+            agent,
+            seconds: full_seconds?,
+            limit: BacklogLimit::Spool,
+            is_estimated: false,
+        })
+    }
+
+    pub(crate) fn estimated(estimate: &'a SpoolEstimate) -> Option<Self> {
+        Some(Self {
+            agent: &estimate.node,
+            seconds: estimate.full_seconds?,
+            limit: estimate.limit,
+            is_estimated: true,
+        })
+    }
+
+    fn describe(self, names_agent: bool) -> String {
+        let (part, state) = match self.limit {
+            _ if self.seconds > MAX_DEADLINE_SECONDS => ("Spool", "lasts over 30d"),
+            BacklogLimit::Spool => ("Spool", "full"),
+            BacklogLimit::MaxSize => ("Backlog", "at its max_size"),
+            BacklogLimit::MaxAge => ("Backlog", "at its max_age"),
+        };
+
+        let mut text = part.to_owned();
+        if names_agent {
+            text += &format!(" of {}", self.agent);
+        }
+        if self.seconds == 0 && self.is_estimated {
+            text += " probably";
+        }
+        text += &format!(" {state}");
+        if (1..=MAX_DEADLINE_SECONDS).contains(&self.seconds) {
+            text += &format!(" in about {}", RoundedDuration(Duration::from_secs(self.seconds)));
+        }
+        text
+    }
 }
 
 /// The headline of a `problem` in the status of one node. `sites` are its late sites, if it has any.
@@ -40,7 +94,7 @@ pub(super) fn for_node(
         facts.nodes.push(&status.name);
         facts
             .countdowns
-            .extend(status.forecast.full_seconds.map(|seconds| (seconds, &*status.name)));
+            .extend(Countdown::reported(&status.name, status.forecast.full_seconds));
         return describe(problem, facts);
     }
 
@@ -51,13 +105,11 @@ pub(super) fn for_node(
             .map(|site| site.blocked_at.as_deref().unwrap_or(&site.origin)),
     );
 
-    facts.are_buffering = true;
+    facts.are_unheard = true;
     for &node in &facts.nodes {
         match status.estimates.iter().find(|estimate| estimate.node == node) {
-            Some(estimate) => facts
-                .countdowns
-                .extend(estimate.full_seconds.map(|seconds| (seconds, node))),
-            None => facts.are_buffering = false,
+            Some(estimate) => facts.countdowns.extend(Countdown::estimated(estimate)),
+            None => facts.are_unheard = false,
         }
     }
     describe(problem, facts)
@@ -72,23 +124,17 @@ pub(crate) fn describe(problem: &StatusProblem, mut facts: HeadlineFacts<'_>) ->
     facts.nodes.dedup();
 
     let fault = describe_fault(problem, &facts)?;
-    let Some(&(seconds, agent)) = facts.countdowns.iter().min() else {
+    let Some(countdown) = facts.countdowns.iter().min_by_key(|it| (it.seconds, it.agent)) else {
         return Some(fault);
     };
 
-    let spool = if facts.nodes == [agent] {
-        "Spool".to_owned()
+    let deadline = countdown.describe(facts.nodes != [countdown.agent]);
+    let condition = if is_silence(problem) {
+        " if the agent is running"
     } else {
-        format!("Spool of {agent}")
+        ""
     };
-    Some(match seconds {
-        0 if is_silence(problem) => format!("{fault}. {spool} probably full"),
-        0 => format!("{fault}. {spool} full"),
-        1..=MAX_DEADLINE_SECONDS => {
-            format!("{fault}. {spool} full in about {}", RoundedDuration(Duration::from_secs(seconds)))
-        }
-        _ => format!("{fault}. {spool} lasts over 30d"),
-    })
+    Some(format!("{fault}. {deadline}{condition}"))
 }
 
 fn describe_fault(problem: &StatusProblem, facts: &HeadlineFacts<'_>) -> Option<String> {
@@ -97,7 +143,7 @@ fn describe_fault(problem: &StatusProblem, facts: &HeadlineFacts<'_>) -> Option<
     let are = if facts.nodes.len() == 1 { "is" } else { "are" };
 
     let fault = match (problem.kind, &problem.component.to) {
-        _ if is_silence(problem) && facts.are_buffering => format!("{nodes} {are} cut off and buffering"),
+        _ if is_silence(problem) && facts.are_unheard => format!("{nodes} {are} cut off or down"),
         (ProblemKind::SiteStalled, _) => format!("metrics from {nodes} have stalled"),
 
         (ProblemKind::LoginRejected, _) if problem.component.kind == ComponentKind::Broker => {
@@ -105,7 +151,7 @@ fn describe_fault(problem: &StatusProblem, facts: &HeadlineFacts<'_>) -> Option<
         }
         (ProblemKind::LoginRejected, _) => format!("{nodes} cannot log in"),
         (ProblemKind::LinkDown, Some(remote)) => format!("{nodes} cannot reach {remote}"),
-        (ProblemKind::LinkDown, None) if problem.component.kind != ComponentKind::Node => {
+        (ProblemKind::LinkDown, None) if !facts.nodes.contains(&problem.component.name.as_str()) => {
             format!("{culprit} is unreachable")
         }
         (ProblemKind::LinkStalled | ProblemKind::LinkRejected | ProblemKind::BrokerAlarm, None) => {

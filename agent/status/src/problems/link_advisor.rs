@@ -246,6 +246,10 @@ impl LinkRemedyAdvisor {
                 )
             }
             (LinkErrorKind::Unresponsive, _) | (_, None) => self.advice_when_stalled(),
+            // A connection that an alarm has blocked can also end with a reset.
+            (_, Some(error)) if self.next_hop.kind == NextHopKind::Broker => {
+                format!("each connection closes after a few batches: {error}. {}", self.advice_when_stalled())
+            }
             (_, Some(error)) => {
                 format!("each connection closes after a few batches: {error}; {}", self.advice_when_slow())
             }

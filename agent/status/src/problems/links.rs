@@ -8,7 +8,9 @@ use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::SpoolLinkReport;
 use topology::model::BacklogId;
 
-use super::backlog::{diagnose_backlog, rounded_seconds, slow_link_remedy};
+use super::backlog::{
+    diagnose_backlog, format_backlog, format_backlog_with_age, rounded_seconds, slow_link_remedy,
+};
 use super::catch_up::explain_pace;
 use super::certificates::presents_certificate;
 use super::link_advisor::LinkRemedyAdvisor;
@@ -74,7 +76,7 @@ fn failing_link_problem(status: &NodeStatus, link: &LinkStatusView) -> StatusPro
     let subject = ProblemSubject::Link(link.name.clone());
     let duration = status.now_ms.since(link.since_ms);
     if duration < RECONNECT_GRACE_PERIOD {
-        let remedy = "no action needed yet; it retries automatically".to_owned();
+        let remedy = "it retries automatically".to_owned();
         return StatusProblem::new(
             ProblemKind::LinkConnecting,
             Severity::Info,
@@ -161,17 +163,17 @@ fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
 
 /// A suffix for a problem's text that gives the backlog of `link`.
 pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkStatusView) -> String {
-    match backlog_lines(status, link) {
-        0 => String::new(),
-        1 => "; 1 metric waiting".to_owned(),
-        lines => format!("; {} waiting", format_metric_count(lines)),
+    match find_link_report(status, &link.name) {
+        _ if backlog_lines(status, link) == 0 => String::new(),
+        Some(report) => format!("; {}", format_backlog(report)),
+        None => format!("; {} waiting", format_metric_count(backlog_lines(status, link))),
     }
 }
 
-/// A link's backlog, either in the local spool or at the agent that it collects from.
+/// What a link has yet to deliver, either from the local spool or from the agent that it collects from.
 pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkStatusView) -> i64 {
     if let Some(report) = find_link_report(status, &link.name) {
-        return report.backlog.lines;
+        return (report.waiting_lines() + report.undelivered_replay_lines()).cast_signed();
     }
 
     let source = status
@@ -247,7 +249,7 @@ fn diagnose_slow_inbound_link(status: &NodeStatus, link: &LinkStatusView) -> Opt
         let text = format!("delivering as fast as possible{}", format_backlog_suffix(status, link));
         let text = prepend_slow_rate(link, text);
         return Some(
-            StatusProblem::new(ProblemKind::LinkCatchingUp, Severity::Info, subject, text, remedy)
+            StatusProblem::new(ProblemKind::LinkBacklogged, Severity::Info, subject, text, remedy)
                 .with_start_time(sent_at),
         );
     }
@@ -294,9 +296,7 @@ fn diagnose_slow_subscribers(status: &NodeStatus, report: &SpoolLinkReport) -> O
         return None;
     }
 
-    let backlog = format_metric_count(report.backlog.lines);
-    let text =
-        format!("subscribers are not keeping up: {backlog} waiting, oldest {}", format_age(status, oldest));
+    let text = format!("subscribers are not keeping up: {}", format_backlog_with_age(status, report));
     let remedy = "run `packetboat status` on the collecting node, and check its `max_rate`".to_owned();
     Some(
         StatusProblem::new(ProblemKind::ReadersSlow, Severity::Warning, queue_subject(report), text, remedy)
@@ -315,13 +315,12 @@ fn diagnose_unconsumed_backlog(status: &NodeStatus, report: &SpoolLinkReport) ->
         return None;
     }
 
-    let backlog = format_metric_count(report.backlog.lines);
     let severity = if report.confirmed_ms.is_some() {
         Severity::Critical
     } else {
         Severity::Warning
     };
-    let text = format!("not being consumed: {backlog} waiting, oldest {}", format_age(status, oldest));
+    let text = format!("not being consumed: {}", format_backlog_with_age(status, report));
     let remedy = "start the collecting node, or add a `forward` link to this agent".to_owned();
     Some(
         StatusProblem::new(ProblemKind::QueueUnconsumed, severity, queue_subject(report), text, remedy)

@@ -61,6 +61,14 @@ pub(super) fn is_path_blocked(link: &LinkStatusView) -> bool {
     link.network.as_ref().is_some_and(|path| path.is_blocked)
 }
 
+/// Whether a link that is still up has stopped getting receipts.
+pub(super) fn is_next_hop_silent(link: &LinkStatusView, now: WallTime) -> bool {
+    let is_receipt_overdue = link
+        .oldest_in_flight_ms
+        .is_some_and(|sent_at| now.since(sent_at) >= MAX_IN_FLIGHT_AGE);
+    is_receipt_overdue && link.slow_metrics_per_second.unwrap_or(0) == 0
+}
+
 /// Whether `link` gets no receipts over a connection that may end at a proxy or a tunnel. The kernel then cannot tell a
 /// hung next hop from a broken network.
 pub(super) fn may_be_cut_behind_tunnel(link: &LinkStatusView, now: WallTime) -> bool {
@@ -73,12 +81,13 @@ pub(super) fn may_be_cut_behind_tunnel(link: &LinkStatusView, now: WallTime) -> 
 
     let is_silent = match link.state {
         LinkState::Stalled => !link.trickles,
-        _ => {
-            let is_receipt_overdue = link.oldest_in_flight_ms.is_some_and(|sent_at| now.since(sent_at) >= MAX_IN_FLIGHT_AGE);
-            is_receipt_overdue && link.slow_metrics_per_second.unwrap_or(0) == 0
-        }
+        _ => is_next_hop_silent(link, now),
     };
-    is_silent && next_hop.addresses.iter().any(|address| next_hop.may_be_tunnelled(address))
+    is_silent
+        && next_hop
+            .addresses
+            .iter()
+            .any(|address| next_hop.may_be_tunnelled(address))
 }
 
 #[cfg(test)]

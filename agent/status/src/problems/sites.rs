@@ -17,6 +17,10 @@ use crate::NodeStatus;
 use crate::losses::{format_date, format_unverified_range};
 use crate::sites::{SiteWatermarkStatus, WatermarkView, WriterDelay};
 
+/// The advice for a delay whose trend is not known yet.
+pub(crate) const CHECK_AGAIN_ADVICE: &str =
+    "Check again in a minute; an ETA appears once the backlog shrinks";
+
 /// `None` if the state needs no action.
 fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {
     match state {
@@ -93,7 +97,6 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
         (SiteWatermarkStatus::Stalled, _) => ProblemKind::SiteStalled,
         (SiteWatermarkStatus::Unverified, _) => ProblemKind::SiteUnverified,
         (_, Some(_)) => ProblemKind::SiteCatchingUp,
-        (_, None) if is_recovering => ProblemKind::SiteCatchingUp,
         (_, None) => ProblemKind::SiteBehind,
     };
     let (text, advice) = match (state, eta_seconds) {
@@ -117,7 +120,7 @@ pub(crate) fn site_group_problem(sites: &[&WatermarkView], now: WallTime) -> Opt
             append_pace("No action is needed while the ETA keeps falling", *catch_up_limit),
         ),
         (_, None) if is_recovering => {
-            (format!("catching up after an outage; {progress}"), "No action is needed yet".to_owned())
+            (format!("behind after an outage, no ETA yet; {progress}"), CHECK_AGAIN_ADVICE.to_owned())
         }
         (_, None) if *catch_up_limit == Some(CatchUpLimit::CacheFull) => {
             (format!("behind, no ETA; {progress}"), explain_pace(CatchUpLimit::CacheFull).to_owned())

@@ -63,6 +63,7 @@ fn status_with_link(state: &str, duration_ms: i64, last_error: &str, next_hop: N
         backlog,
         is_configured: true,
         oldest_ms: Some(since_ms),
+        waiting_since_ms: Some(since_ms),
         ..link_report("eu")
     };
     let spool = SpoolReport { links: vec![report], ..SpoolReport::default() };
@@ -140,7 +141,7 @@ fn a_link_that_is_down() {
 
     assert_problems(
         status_with_link("down", 9000, "connection lost: closed", broker_next_hop()),
-        &["Info link eu: is connecting | no action needed yet; it retries automatically"],
+        &["Info link eu: is connecting | it retries automatically"],
     );
 }
 
@@ -349,7 +350,130 @@ fn a_slow_graphite_and_one_that_catches_up() {
     );
 
     let just_up = status_with_link("up", MINUTE_MS, "", graphite_next_hop());
-    assert_problems(just_up, &[&format!("Info link eu: catching up: 3,100,000 metrics waiting | {remedy}")]);
+    assert_problems(
+        just_up,
+        &[
+            "Info link eu: backlog not shrinking yet: 3,100,000 metrics waiting, oldest 1m | Check again in a minute; an \
+           ETA appears once the backlog shrinks",
+        ],
+    );
+}
+
+/// The first problem of the node `edge`.
+fn first_problem(status: NodeStatus) -> StatusProblem {
+    diagnose_node(&NodeStatus { now_ms: WallTime(NOW_MS), name: "edge".into(), ..status }).remove(0)
+}
+
+#[test]
+fn a_replay_is_named_beside_the_backlog() {
+    for (replay_lines, expected) in [
+        (3_000_000, "down for 1h; 100,000 metrics waiting, and a replay of 3,000,000 metrics"),
+        (3_100_000, "down for 1h; a replay of 3,100,000 metrics"),
+    ] {
+        let mut status = status_with_link("down", HOUR_MS, "closed", broker_next_hop());
+        status.spool.links[0].replay_lines = Some(replay_lines);
+        assert_eq!(first_problem(status).text, expected);
+    }
+}
+
+#[test]
+fn a_next_hop_is_not_blamed_for_what_a_proxy_or_a_tunnel_may_have_done() {
+    use LinkErrorKind::{ClosedWithoutResponse, Other, Proxy, Unresponsive};
+
+    let direct = broker_next_hop();
+    let proxied = NextHopDetails { is_behind_proxy: true, ..broker_next_hop() };
+    let local = next_hop(NextHopKind::Broker, "eu", "[::1]:61613");
+    let (broker, path) = (Component::broker("eu"), Component::path("edge", "eu"));
+
+    for (next_hop, state, kind, suspect, advice) in [
+        (&direct, "down", Other, &broker, "Is the broker running"),
+        (&direct, "down", Unresponsive, &broker, "may be hung"),
+        (&direct, "stalled", Unresponsive, &broker, "alarm"),
+        (&direct, "down", ClosedWithoutResponse, &path, "load balancer"),
+        (&proxied, "down", Proxy, &path, "retries"),
+        (&proxied, "down", Other, &path, "topology check"),
+        (&proxied, "stalled", Unresponsive, &path, "Check the proxy"),
+        (&local, "down", Other, &broker, "Is the broker running"),
+        (&local, "down", ClosedWithoutResponse, &path, "tunnel"),
+        (&local, "down", Unresponsive, &path, "stunnel"),
+        (&local, "stalled", Unresponsive, &path, "stunnel"),
+    ] {
+        let problem =
+            first_problem(with_error_kind(kind, status_with_link(state, HOUR_MS, "", next_hop.clone())));
+        assert_eq!(&problem.component, suspect, "{state}, {kind:?}");
+        assert!(problem.remedy.contains(advice), "{problem:?}");
+    }
+}
+
+#[test]
+fn a_broker_that_accepts_a_few_batches_per_connection_may_have_an_alarm() {
+    for kind in [LinkErrorKind::Unresponsive, LinkErrorKind::Other] {
+        let mut status =
+            with_error_kind(kind, status_with_link("stalled", HOUR_MS, "reset", broker_next_hop()));
+        status.links[0].trickles = true;
+        assert!(first_problem(status).remedy.contains("`rabbitmq-diagnostics alarms`"), "{kind:?}");
+    }
+}
+
+#[test]
+fn a_silent_agent_may_be_down_and_its_countdown_names_the_limit() {
+    for (limit, deadline, remedy) in [
+        ("spool", "Spool full", "`max_size`"),
+        ("max_size", "Backlog at its max_size", "`max_size`"),
+        ("max_age", "Backlog at its max_age", "`max_age`"),
+    ] {
+        let problem_with = |full_seconds: u64| {
+            let status = serde_json::json!({
+                "complete": [{ "origin": "sa", "database": "g", "until_ms": NOW_MS - HOUR_MS, "state": "stalled" }],
+                "estimates": [{ "node": "sa", "full_seconds": full_seconds, "limit": limit }],
+            });
+            first_problem(serde_json::from_value(status).unwrap())
+        };
+
+        assert_eq!(
+            problem_with(7200).headline.unwrap(),
+            format!("sa is cut off or down. {deadline} in about 2h if the agent is running")
+        );
+        let overrun = problem_with(0);
+        assert_eq!(overrun.text.contains("full"), limit == "spool", "{overrun:?}");
+        assert!(overrun.remedy.contains(remedy), "{overrun:?}");
+    }
+}
+
+#[test]
+fn a_replay_is_suggested_only_if_it_can_resend_something() {
+    let (first_ms, last_ms) = (NOW_MS - 3 * HOUR_MS, NOW_MS - 2 * HOUR_MS);
+    let suggests_replay = |status: &serde_json::Value, reach_hours: u64| {
+        let status = NodeStatus {
+            replay_reach: Duration::from_secs(reach_hours * SECONDS_PER_HOUR),
+            ..serde_json::from_value(status.clone()).unwrap()
+        };
+        first_problem(status).remedy.contains("packetboat replay")
+    };
+    let restart_with_source = |state: &str| {
+        serde_json::json!({
+            "database_restarts": [{
+                "link": "g", "server": "g:2003", "state": "unverified", "expects_replay": true, "replay": 1,
+                "first_ms": first_ms, "last_ms": last_ms, "detected_ms": last_ms, "ended_ms": last_ms,
+            }],
+            "replays": [{
+                "id": 1, "started_ms": last_ms, "first_ms": first_ms, "last_ms": last_ms, "failed_attempts": 0,
+                "sources": [{ "agent": "us", "backlog": "eu", "state": state, "metrics": 1, "remaining": 0 }],
+            }],
+        })
+    };
+
+    let gap = serde_json::json!({ "carbon": [{ "gap": { "first_ms": first_ms, "last_ms": last_ms } }] });
+    let no_counters = serde_json::json!({ "carbon": [{ "error": "no series" }] });
+    for (status, expected) in [
+        (gap, [false, false, true]),
+        (no_counters, [false, true, true]),
+        (restart_with_source("expired"), [false, false, true]),
+        (restart_with_source("partial"), [false; 3]),
+        (restart_with_source("unsupported"), [false; 3]),
+    ] {
+        assert_eq!([0, 1, 6].map(|hours| suggests_replay(&status, hours)), expected, "{status}");
+    }
 }
 
 #[test]
@@ -663,6 +787,7 @@ fn backlogs_that_no_link_carries() {
         SpoolLinkReport {
             backlog,
             oldest_ms,
+            waiting_since_ms: oldest_ms,
             is_configured: true,
             ..link_report("subscribers:/queue/graphite")
         },

@@ -68,7 +68,7 @@ fn is_silent(feed: &FeedSnapshot, site_time: WallTime) -> bool {
 }
 
 /// The node that blocks an overdue `feed`, and the reason.
-fn find_blocking_node<'a>(feed: &'a FeedSnapshot, origin: &str, site_time: WallTime) -> (&'a str, String) {
+fn find_blocking_node<'a>(feed: &'a FeedSnapshot, origin: &'a str, site_time: WallTime) -> (&'a str, String) {
     let sender = feed.config.sender.as_str();
     let is_sender_silent = is_silent(feed, site_time);
 
@@ -83,6 +83,19 @@ fn find_blocking_node<'a>(feed: &'a FeedSnapshot, origin: &str, site_time: WallT
             return (sender, format!("no watermarks are arriving from {sender}, and {reason}"));
         }
         return (competitor, reason);
+    }
+
+    // A hub that keeps reporting is not at fault for what has not reached it.
+    let is_reporting = feed
+        .latest_sent_at
+        .is_some_and(|sent_at| site_time.since(sent_at) < FEED_LAG_THRESHOLD);
+    if origin != sender && is_reporting && !lacks_records {
+        if !feed.watermarks.contains_key(origin) {
+            return (origin, format!("the watermark is also unknown at {sender}"));
+        }
+        if feed.outlooks.get(origin).is_some_and(|outlook| outlook.is_upstream) {
+            return (origin, format!("its metrics have not reached {sender} yet"));
+        }
     }
 
     (sender, describe_sender_delay(feed, origin, site_time))

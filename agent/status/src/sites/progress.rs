@@ -195,6 +195,14 @@ impl SiteProgressTracker {
         last_batch_at.is_some_and(|time| now.steady().since(time) < STALL_TIMEOUT)
     }
 
+    /// Whether a batch has arrived, or the watermark has advanced, in one of the last two updates.
+    pub(super) fn is_advancing(&self, key: &OriginDatabaseKey, now: ClockReading) -> bool {
+        let Some(site) = self.sites.get(key) else { return false };
+
+        let active_at = site.advanced_at.max(site.last_batch_at.unwrap_or(site.advanced_at));
+        now.steady().since(active_at) < LAG_JITTER
+    }
+
     /// Whether the watermark is waiting behind a backlog at the broker.
     pub(super) fn is_queued_behind_backlog(&self, key: &OriginDatabaseKey, now: ClockReading) -> bool {
         let Some(site) = self.sites.get(key) else { return false };

@@ -103,8 +103,12 @@ pub(super) struct SiteEvidence {
     /// Whether the site has made no progress for [`super::STALL_TIMEOUT`].
     pub(super) has_stall_timer_expired: bool,
     pub(super) has_recent_batches: bool,
+    /// Whether it has made progress in the last seconds.
+    pub(super) is_advancing: bool,
     pub(super) is_queued_behind_backlog: bool,
     pub(super) eta: Option<Duration>,
+    /// Whether its metrics pass a broker without the acknowledgements that report the writer's pace.
+    pub(super) keeps_own_pace: bool,
 
     pub(super) is_hidden_by_writer_outage: bool,
     /// Whether the writer has only just become able to observe the site again.
@@ -225,9 +229,21 @@ fn rate_late_watermark(site: &SiteEvidence, writer: &WriterEvidence) -> Watermar
         SiteWatermarkStatus::Stalled
     };
 
+    // A report or a trend outlasts a new outage by a minute or two.
+    let is_at_writer = blockage.node == writer.node;
+    let eta_seconds = eta_seconds.filter(|_| site.is_advancing || is_at_writer);
+
+    let catch_up_limit = match writer.catch_up_limits.get(&site.database) {
+        Some(&limit) if limit == CatchUpLimit::CacheFull || is_at_writer || !site.keeps_own_pace => {
+            Some(limit)
+        }
+        Some(_) => Some(CatchUpLimit::NoFeedback),
+        None => None,
+    };
+
     WatermarkView {
         eta_seconds,
-        catch_up_limit: writer.catch_up_limits.get(&site.database).copied(),
+        catch_up_limit,
         delayed_by: is_recovering.then_some(WriterDelay::Recovery),
         ..delayed_view(site, state, blockage)
     }
@@ -302,9 +318,37 @@ mod tests {
                 ..consumer()
             };
 
-            let view = rate_site(&silent_site(), &writer);
+            let view = rate_site(&SiteEvidence { is_advancing: true, ..silent_site() }, &writer);
             assert_eq!((view.state, view.eta_seconds), expected);
         }
+    }
+
+    #[test]
+    fn a_new_outage_ends_the_eta_of_a_catch_up() {
+        let site = SiteEvidence {
+            has_stall_timer_expired: false,
+            eta: Some(TEN_MINUTES),
+            ..silent_site()
+        };
+        let writer = WriterEvidence { drain_seconds: [("sa".to_owned(), 600)].into(), ..consumer() };
+
+        for writer in [consumer(), writer] {
+            let view = rate_site(&site, &writer);
+            assert_eq!((view.state, view.eta_seconds), (Behind, None));
+        }
+    }
+
+    #[test]
+    fn the_pace_of_the_writer_does_not_explain_a_site_that_cannot_follow_it() {
+        let writer = WriterEvidence {
+            catch_up_limits: [("g".to_owned(), CatchUpLimit::Cache)].into(),
+            ..consumer()
+        };
+
+        let limits = [false, true].map(|keeps_own_pace| {
+            rate_site(&SiteEvidence { keeps_own_pace, ..silent_site() }, &writer).catch_up_limit
+        });
+        assert_eq!(limits, [Some(CatchUpLimit::Cache), Some(CatchUpLimit::NoFeedback)]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::ops::{Deref, DerefMut, Range};
 use SiteWatermarkStatus::{Behind, Current, Stalled, Unknown};
 use forwarder::wire::WatermarkMessages;
 use forwarder::{BatchOrigin, ClockOffset, Epoch, WallTime};
-use pipeline::delivery::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
+use pipeline::delivery::{BROKER_TOPOLOGY, BacklogOutlook, HUB_TOPOLOGY, WatermarkTestNode};
 use spool::SeqRangeSet;
 
 use super::*;
@@ -541,4 +541,27 @@ fn a_feed_without_watermarks_is_named_together_with_an_unreachable_competitor() 
         c1.update_and_view(at_second(20)).waits_for.unwrap(),
         "no watermarks are arriving from us, and competing consumer c2 cannot be queried: no route"
     );
+}
+
+#[test]
+fn a_hub_is_blamed_only_for_metrics_that_have_reached_it() {
+    for (is_upstream, is_hub_up, expected) in [(true, true, "us"), (false, true, "h1"), (true, false, "h1")] {
+        let [mut us, mut h1, mut h2, mut eu] =
+            ["us", "h1", "h2", "eu"].map(|name| TestNode::new(HUB_TOPOLOGY, name));
+        us.send_watermarks(&h1, at_second(0));
+        h1.outlooks
+            .insert("us".to_owned(), BacklogOutlook { is_upstream, ..BacklogOutlook::default() });
+
+        for second in (10..300).step_by(10) {
+            let now = at_second(second);
+            us.send_watermarks(&h2, now);
+            h2.send_watermarks(&eu, now);
+            if is_hub_up || second == 10 {
+                h1.send_watermarks(&eu, now);
+            }
+            eu.update(now);
+        }
+
+        assert_eq!(eu.update_and_view(at_second(300)).blocked_at.unwrap(), expected);
+    }
 }

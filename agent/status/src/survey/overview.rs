@@ -229,7 +229,7 @@ impl MeshOverview {
         sites::prefer_stalls_to_lost_contact(&mut attribution.findings, &nodes);
         let mut findings = group_late_sites(attribution.findings, now);
         findings.sort_by_key(|finding| finding.problem.sort_key());
-        let ratings = Ratings::new(results.roster, &findings, attribution.blocked, now);
+        let ratings = Ratings::new(results.roster, &findings, attribution.blocked, &graph, now);
         for node in &mut nodes {
             ratings.apply_to_node(node);
         }

@@ -24,6 +24,8 @@ pub struct NodeReplaySettings {
     pub(super) database_links: BTreeMap<String, LinkReplaySettings>,
     /// The sources for `packetboat replay`.
     pub(super) manual_sources: Vec<UpstreamBacklogRef>,
+    /// The longest `hold` of this node's own sources.
+    pub(super) own_hold: Duration,
 }
 
 /// A link or a consumer that writes to a database.
@@ -98,6 +100,7 @@ impl NodeReplaySettings {
             has_competitors: mesh.has_competitors,
             database_links: [(consumer.name.clone(), link)].into(),
             manual_sources: sources,
+            own_hold: consumer.hold.map_or(Duration::ZERO, |hold| hold.time),
         }
     }
 
@@ -125,6 +128,7 @@ impl NodeReplaySettings {
 
                 if database.graphite().is_some() {
                     plan.manual_sources.push(source.clone());
+                    plan.own_hold = plan.own_hold.max(link.hold.map_or(Duration::ZERO, |hold| hold.time));
                 }
                 plan.database_links
                     .insert(backlog, LinkReplaySettings::new(database, vec![source]));
@@ -194,6 +198,16 @@ impl NodeReplaySettings {
             .find(|source| source.agent == agent && source.backlog == backlog)
     }
 
+    /// How far back `packetboat replay` can reach. The `hold` of another agent counts as unlimited.
+    pub(super) fn manual_reach(&self) -> Duration {
+        let is_other_holder = |source: &UpstreamBacklogRef| source.can_replay && source.agent != self.node;
+        if self.manual_sources.iter().any(is_other_holder) {
+            Duration::MAX
+        } else {
+            self.own_hold
+        }
+    }
+
     /// Whether a backlog of `agent` is among the sources for `packetboat replay`.
     pub(super) fn has_manual_source(&self, agent: &str) -> bool {
         self.manual_sources.iter().any(|source| source.agent == agent)
@@ -211,4 +225,31 @@ fn sources_from_feeds(mesh: &NodeMeshContext) -> Vec<UpstreamBacklogRef> {
         });
     }
     sources
+}
+
+#[cfg(test)]
+mod tests {
+    use topology::Topology;
+
+    use super::*;
+
+    #[test]
+    fn a_manual_replay_reaches_as_far_back_as_something_is_held() {
+        for (acks, hold, expected) in [
+            ("end-to-end", "off", Duration::MAX),
+            ("broker", "{ for: 1h }", Duration::from_secs(3600)),
+            ("broker", "off", Duration::ZERO),
+        ] {
+            let mesh = Topology::parse(&format!(
+                "mesh: m
+brokers: {{ mq: {{ urls: [stomp://mq], acks: {acks} }} }}
+agents: {{ us: {{ host: us, forward: {{ to: mq }} }} }}
+consumers: {{ c: {{ host: c, from: mq, graphite: [g], hold: {hold} }} }}"
+            ))
+            .unwrap();
+
+            let settings = NodeReplaySettings::for_consumer(&mesh.context_for_node("c"), &mesh.consumers[0]);
+            assert_eq!(settings.manual_reach(), expected, "{acks}, {hold}");
+        }
+    }
 }

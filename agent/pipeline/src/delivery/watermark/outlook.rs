@@ -29,6 +29,9 @@ pub type OriginOutlooks = BTreeMap<String, BacklogOutlook>;
 pub struct BacklogOutlook {
     /// The time until the backlog or the spool reaches a limit. `None` if no metrics are arriving, or `is_warming_up`.
     pub full_seconds: Option<u64>,
+    /// That limit.
+    #[serde(skip_serializing_if = "BacklogLimit::is_spool")]
+    pub limit: BacklogLimit,
     /// The number of metrics that are in the backlog now, without replays.
     pub waiting_metrics: u64,
     /// The age of the oldest of them.
@@ -41,6 +44,30 @@ pub struct BacklogOutlook {
     /// Whether the backlog is extrapolated, because the site has not been heard.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_estimated: bool,
+    /// Whether the sender only relays the site, and most of the backlog has yet to reach it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_upstream: bool,
+}
+
+/// The limit that a growing backlog reaches first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BacklogLimit {
+    /// The `max_size` of its link or queue.
+    MaxSize,
+    /// The `max_age` of its link.
+    MaxAge,
+    /// The size of the spool, or of its disk.
+    #[default]
+    #[serde(other)]
+    Spool,
+}
+
+impl BacklogLimit {
+    /// Whether this is the default.
+    pub fn is_spool(&self) -> bool {
+        *self == Self::Spool
+    }
 }
 
 /// An outlook that a sender has reported.
@@ -109,6 +136,7 @@ impl DatedOutlook {
         if self.outlook.is_warming_up && !previous.outlook.is_warming_up {
             self.outlook.metrics_per_minute = previous.outlook.metrics_per_minute;
             self.outlook.full_seconds = previous.outlook.full_seconds;
+            self.outlook.limit = previous.outlook.limit;
             self.outlook.is_warming_up = false;
         }
         self

@@ -35,6 +35,8 @@ const LARGEST_OUTLOOK: BacklogOutlook = BacklogOutlook {
     metrics_per_minute: 999_999_999,
     is_warming_up: false,
     is_estimated: true,
+    limit: BacklogLimit::MaxSize,
+    is_upstream: true,
 };
 
 #[test]

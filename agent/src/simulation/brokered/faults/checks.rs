@@ -210,16 +210,17 @@ pub(super) fn check_estimates(seen: &Observation, faults: &[Fault]) -> Vec<Strin
 }
 
 /// Checks that nothing has appeared or become worse since the `previous` tick. A problem may turn into the warning that
-/// the mesh is catching up, which blames no component.
+/// the mesh is recovering, which blames no component.
 pub(super) fn check_nothing_new(previous: &Observation, seen: &Observation) -> Vec<String> {
     let previous_alarms = alarms(previous);
     let mut violations = Vec::new();
 
     for alarm in alarms(seen) {
-        let is_recovering =
-            matches!(alarm.problem.kind, ProblemKind::Recovering | ProblemKind::SiteCatchingUp)
-                && alarm.problem.severity == Severity::Warning
-                && *alarm.component == Component::mesh();
+        let is_recovering = matches!(
+            alarm.problem.kind,
+            ProblemKind::Recovering | ProblemKind::SiteBehind | ProblemKind::SiteCatchingUp
+        ) && alarm.problem.severity == Severity::Warning
+            && *alarm.component == Component::mesh();
         let is_known = previous_alarms.iter().any(|earlier| {
             earlier.shown_by == alarm.shown_by
                 && (is_recovering || earlier.component == alarm.component)

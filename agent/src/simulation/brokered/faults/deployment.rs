@@ -74,6 +74,8 @@ pub(super) enum Fault {
     /// Only the packets between the node and the broker are dropped.
     CutOffFromBroker(&'static str),
     CutOffFromGraphite(&'static str),
+    /// The host of the proxy between the node and the broker reboots, and the proxy does not start.
+    DeadProxy(&'static str),
     /// The broker closes the node's sessions and rejects its login.
     WrongPassword(&'static str),
     /// The broker rejects all logins.
@@ -235,6 +237,10 @@ impl ReferenceDeployment {
             }
             Fault::CutOffFromBroker(name) => self.hosts[name].connector.firewall.set_closed(true),
             Fault::CutOffFromGraphite(name) => break_graphite_for(&[name], InjectedFaultKind::NetworkOutage),
+            Fault::DeadProxy(name) => {
+                self.hosts[name].connector.firewall.set_closed(true);
+                self.hosts[name].connector.proxy.set_closed(true);
+            }
             Fault::WrongPassword(name) => self.broker.lock().revoke_login(name),
             Fault::LostUsers => {
                 for name in self.hosts.keys() {
@@ -264,6 +270,7 @@ impl ReferenceDeployment {
 
         for (name, host) in &self.hosts {
             host.connector.firewall.set_closed(false);
+            host.connector.proxy.set_closed(false);
             self.clock_errors_ms[name].store(0, Ordering::Relaxed);
             self.nodes[name].process.set_closed(false);
         }

@@ -6,7 +6,7 @@ use forwarder::WallTime;
 
 use super::ratings::Ratings;
 use super::{MeshNodeView, MeshProblem, ProblemScope, format_name_list};
-use crate::problems::headline::{self, HeadlineFacts};
+use crate::problems::headline::{self, Countdown, HeadlineFacts};
 use crate::problems::{
     Component, ComponentKind, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, estimates, sites,
 };
@@ -183,7 +183,7 @@ pub(super) fn list_affected(causes: &mut [MeshProblem], ratings: &Ratings) {
     }
 }
 
-/// Appends the estimate of each agent that is cut off to its problem, unless that problem covers several agents.
+/// Appends the estimate of each silent agent to its problem, unless that problem covers several agents.
 pub(super) fn append_estimates(causes: &mut [MeshProblem], nodes: &[MeshNodeView]) {
     let all_estimates: Vec<_> = nodes.iter().filter_map(|node| node.estimate.clone()).collect();
     for cause in causes.iter_mut().filter(|cause| cause.components.len() == 1) {
@@ -207,7 +207,7 @@ pub(super) fn add_headlines(causes: &mut [MeshProblem], nodes: &[MeshNodeView], 
                 .iter()
                 .map(|component| component.name.as_str())
                 .collect();
-            facts.are_buffering = facts
+            facts.are_unheard = facts
                 .nodes
                 .iter()
                 .all(|name| nodes_by_name.get(name).is_some_and(|node| node.estimate.is_some()));
@@ -219,13 +219,10 @@ pub(super) fn add_headlines(causes: &mut [MeshProblem], nodes: &[MeshNodeView], 
             let Some(node) = nodes_by_name.get(name.as_str()) else {
                 continue;
             };
-            let full_seconds = match &node.estimate {
-                Some(estimate) => estimate.full_seconds,
-                None => node.stats.full_seconds,
-            };
-            facts
-                .countdowns
-                .extend(full_seconds.map(|seconds| (seconds, name.as_str())));
+            facts.countdowns.extend(match &node.estimate {
+                Some(estimate) => Countdown::estimated(estimate),
+                None => Countdown::reported(name, node.stats.full_seconds),
+            });
         }
         cause.problem.headline = headline::describe(&cause.problem, facts);
     }

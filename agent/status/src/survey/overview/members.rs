@@ -20,7 +20,7 @@ use crate::problems::{
 };
 use crate::site_backlog::SiteBacklog;
 use crate::survey::fetch::{NodeQueryError, NodeQueryErrorKind};
-use crate::survey::node_summary::SurveyedNodeSummary;
+use crate::survey::node_summary::{MeshLinkSummary, SurveyedNodeSummary};
 use crate::survey::results::{PeerContactReport, SurveyResults, SurveyedNode};
 
 /// With this round trip, a query may time out although its node is healthy.
@@ -150,7 +150,9 @@ fn set_state_from_status(view: &mut MeshNodeView, summary: &SurveyedNodeSummary)
     view.set_level(HealthLevel::Ok, String::new());
 
     let links = &summary.stats.links;
-    if links.iter().any(|link| link.state.is_failing()) {
+    // A hub works without the sites that it collects from.
+    let is_needed = |link: &&MeshLinkSummary| !link.fetches || link.database.is_some();
+    if links.iter().filter(is_needed).any(|link| link.state.is_failing()) {
         view.level = HealthLevel::Unknown;
         view.state = MeshNodeState::Connecting;
         "a link is connecting".clone_into(&mut view.description);

@@ -8,7 +8,8 @@ use topology::model::MeshRoster;
 
 use super::{HealthLevel, MeshNodeState, MeshNodeView};
 use crate::problems::{
-    Component, ComponentKind, Edge, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem, sites,
+    Component, ComponentKind, DeliveryGraph, Edge, Finding, ProblemKind, ProblemSubject, Severity,
+    StatusProblem, sites,
 };
 
 /// The state of a component.
@@ -65,6 +66,7 @@ impl Ratings {
         roster: &MeshRoster,
         findings: &[Finding],
         blocked: HashMap<Component, Component>,
+        graph: &DeliveryGraph<'_>,
         now: WallTime,
     ) -> Self {
         let mut ratings = Self {
@@ -74,7 +76,7 @@ impl Ratings {
         };
         for finding in findings {
             if finding.sites.is_empty() {
-                ratings.add_finding(finding);
+                ratings.add_finding(finding, graph);
             } else if finding.problem.severity != Severity::Info {
                 ratings.add_late_sites(finding, now);
             }
@@ -84,7 +86,7 @@ impl Ratings {
         ratings
     }
 
-    fn add_finding(&mut self, finding: &Finding) {
+    fn add_finding(&mut self, finding: &Finding, graph: &DeliveryGraph<'_>) {
         let Finding { observer, problem, .. } = finding;
         let StatusProblem { kind, component, caused_by, severity, subject, text, .. } = problem;
         let cause = caused_by.as_ref().unwrap_or(component);
@@ -98,7 +100,9 @@ impl Ratings {
 
         // A node that only notices the problem of a peer or client is not affected by it.
         let affects_observer = match subject {
-            ProblemSubject::Link(_) => *kind != ProblemKind::CopyDown,
+            ProblemSubject::Link(link) => {
+                *kind != ProblemKind::CopyDown && !collects_from_agent(observer, link, graph)
+            }
             ProblemSubject::Node(_) | ProblemSubject::Client(_) => false,
             _ => caused_by.is_some(),
         };
@@ -246,6 +250,13 @@ impl Ratings {
             },
         }
     }
+}
+
+/// Whether `link` only collects from another agent, so that `node` works without it.
+fn collects_from_agent(node: &Component, link: &str, graph: &DeliveryGraph<'_>) -> bool {
+    let mut edges = graph.opened_by(node);
+    edges.retain(|edge| edge.link.as_deref() == Some(link));
+    matches!(edges[..], [edge] if edge.fetches && edge.remote.kind == ComponentKind::Node)
 }
 
 fn component_labels(roster: &MeshRoster) -> HashMap<Component, String> {

@@ -6,6 +6,7 @@ use forwarder::{LinkState, WallTime};
 
 use super::rounded_duration;
 use crate::health::PeerHealthReport;
+use crate::problems::sites::CHECK_AGAIN_ADVICE;
 use crate::problems::{
     Component, ComponentKind, DeliveryGraph, Finding, ProblemKind, ProblemSubject, Severity, StatusProblem,
     local_clock_problem,
@@ -67,17 +68,13 @@ pub(super) fn findings_from_status(
 /// A recent reconnect. It is shown only if it explains a delay.
 fn recovery_problem(link: &MeshLinkSummary, now: WallTime) -> StatusProblem {
     let subject = ProblemSubject::Link(link.name.clone());
-    let text =
-        format!("connected {} ago; delayed metrics are catching up", rounded_duration(link.state_seconds));
-    StatusProblem::new(
-        ProblemKind::Recovering,
-        Severity::Info,
-        subject,
-        text,
-        "No action is needed yet".to_owned(),
-    )
-    .with_component(Component::mesh())
-    .with_start_time(now - Duration::from_secs(link.state_seconds))
+    let text = format!(
+        "connected {} ago; some delayed metrics have yet to arrive",
+        rounded_duration(link.state_seconds)
+    );
+    StatusProblem::new(ProblemKind::Recovering, Severity::Info, subject, text, CHECK_AGAIN_ADVICE.to_owned())
+        .with_component(Component::mesh())
+        .with_start_time(now - Duration::from_secs(link.state_seconds))
 }
 
 /// The findings in the `health` report that the node `receiver` got from a node which cannot be queried.

@@ -418,7 +418,11 @@ fn a_database_that_no_writer_reaches_comes_first() {
 fn no_node_is_ok_while_one_of_its_links_is_down() {
     let roster = roster();
     let mut results = healthy_results(&roster);
-    record_status(&mut results, "us", json!({ "links": [{ "name": "mq", "state": "down" }] }));
+    record_status(
+        &mut results,
+        "us",
+        json!({ "links": [{ "name": "mq", "state": "down" }], "spool": { "links": [{ "name": "mq" }] } }),
+    );
 
     assert_eq!(overview_lines(results), ["us connecting, mq unknown"]);
 }
@@ -474,7 +478,11 @@ fn the_expired_certificate_of_a_hub_is_no_problem_of_its_senders() {
     record_status(
         &mut results,
         "us",
-        json!({ "problems": [tls_problem], "links": [{ "name": "eu", "state": "down", "next_hops": [{ "name": "eu" }] }] }),
+        json!({
+            "problems": [tls_problem],
+            "links": [{ "name": "eu", "state": "down", "next_hops": [{ "name": "eu" }] }],
+            "spool": { "links": [{ "name": "eu" }] },
+        }),
     );
 
     let expired = problem_json("certificate_expired", "critical", "present", "certificate /c", 9);
@@ -523,7 +531,11 @@ fn a_dead_node_and_the_links_to_it_are_one_problem() {
     record_status(
         &mut results,
         "us",
-        json!({ "problems": [problem_json("link_down", "warning", "present", "link eu", 1)], "links": links }),
+        json!({
+            "problems": [problem_json("link_down", "warning", "present", "link eu", 1)],
+            "links": links,
+            "spool": { "links": [{ "name": "eu" }] },
+        }),
     );
     record_failure(&mut results, "eu", NodeQueryErrorKind::ConnectionRefused);
     results.brokers.insert("mq", Ok(broker_with_queue(0, 2)));

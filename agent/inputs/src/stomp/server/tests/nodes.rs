@@ -399,3 +399,30 @@ async fn a_node_to_which_this_one_sends_is_rejected() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_node_that_loses_its_connection_is_no_faulty_client() {
+    with_server(settings_with_peers(), async |rig: TestStompServer| {
+        for mut client in [rig.connect_as_dmz().await, rig.connect().await] {
+            client.write("SEND\ndestination:").await;
+            client.stream.shutdown().await.unwrap();
+            client.read_to_end().await;
+        }
+
+        let tracker = rig.intake.client_errors();
+        let first_error = async {
+            loop {
+                if let Some(error) = tracker.current_errors().pop() {
+                    return error;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        let error = tokio::time::timeout(Duration::from_secs(30), first_error)
+            .await
+            .unwrap();
+        assert_eq!(error.count, 1, "{error:?}");
+        rig.stop();
+    })
+    .await;
+}

@@ -280,3 +280,33 @@ fn a_site_has_its_own_problems_and_those_of_its_route() {
         assert_eq!(culprits, expected.map(|name| name.map(str::to_owned)));
     }
 }
+
+#[test]
+fn a_dead_proxy_affects_only_its_own_site() {
+    let mut mesh = Mesh::healthy().with_outage(&["us"], "mq", LinkErrorKind::Proxy);
+    mesh.0.retain(|name, _| *name == "us");
+
+    mesh.assert_at_fault(&["path from us to mq"]);
+    assert_eq!(Vec::from_iter(&mesh.survey().problems[0].affected), ["us"]);
+}
+
+#[test]
+fn a_hub_stays_healthy_without_a_site_that_it_collects_from() {
+    for (error, culprit, headline) in [
+        (LinkErrorKind::Unreachable, "path from eu to dmz", "eu cannot reach dmz"),
+        (LinkErrorKind::Other, "node dmz", "agent dmz is unreachable"),
+    ] {
+        let link = json!({ "name": "dmz", "next_hops": [{ "kind": "agent", "name": "dmz", "addresses": ["dmz:1"] }] });
+        let mut mesh = Mesh::healthy();
+        mesh.status("eu")
+            .links
+            .insert(0, serde_json::from_value(link).unwrap());
+        let mesh = mesh.with_outage(&["eu"], "dmz", error);
+
+        let overview = mesh.survey();
+        assert_eq!(overview.problems[0].problem.component.to_string(), culprit);
+        assert_eq!(overview.problems[0].problem.headline.as_deref(), Some(headline));
+        let hub = overview.nodes.iter().find(|node| node.name == "eu").unwrap();
+        assert_eq!(hub.condition, NodeCondition::Ok, "{hub:?}");
+    }
+}

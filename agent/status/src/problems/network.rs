@@ -66,7 +66,7 @@ pub(super) fn is_next_hop_silent(link: &LinkStatusView, now: WallTime) -> bool {
     let is_receipt_overdue = link
         .oldest_in_flight_ms
         .is_some_and(|sent_at| now.since(sent_at) >= MAX_IN_FLIGHT_AGE);
-    is_receipt_overdue && link.slow_metrics_per_second.unwrap_or(0) == 0
+    is_receipt_overdue && (link.confirmed_per_second == 0.0 || link.slow_metrics_per_second == Some(0))
 }
 
 /// Whether `link` gets no receipts over a connection that may end at a proxy or a tunnel. The kernel then cannot tell a

@@ -11,8 +11,8 @@ use crate::simulation::run_in_virtual_time;
 
 const BATCHES_PER_TICK: u32 = 10;
 const OUTAGE_DURATION: Duration = Duration::from_secs(5 * 60);
-/// A link has noticed that its next hop is silent.
-const FIRST_REPORT_TIME: Duration = Duration::from_secs(20);
+/// A link without receipts is stalled after this time.
+const FIRST_REPORT_TIME: Duration = Duration::from_secs(30);
 
 /// Applies `check` at each tick of a `fault`, with the time since it began.
 fn observe_outage(fault: Fault, check: impl Fn(&Observation, Duration) -> Vec<String>) {

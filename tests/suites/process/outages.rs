@@ -64,7 +64,7 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
         link_problem["text"]
             .as_str()
             .unwrap()
-            .ends_with("; 1,000 metrics waiting"),
+            .ends_with("; 900 metrics waiting, and a replay of 100 metrics"),
         "{link_problem}"
     );
     let remedy = link_problem["remedy"].as_str().unwrap();
@@ -72,7 +72,7 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
 
     let open_outage = wait_for_outage(&agent, "down", "began_ms");
     assert_eq!(open_outage["link"], LINK);
-    assert_eq!(open_outage["waited_lines"], 1000);
+    assert_eq!(open_outage["waited_lines"], 900);
 
     agent.kill();
     agent.restart();
@@ -95,7 +95,7 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
         .lines()
         .find(|line| line.starts_with(LINK))
         .unwrap_or_else(|| panic!("{output}"));
-    assert!(row.contains(" 1,000 ") && row.contains("down"), "{output}");
+    assert!(row.contains(" 900 ") && row.contains("down"), "{output}");
     assert!(output.contains("Packetboat dropped no metrics"), "{output}");
 }
 

@@ -65,7 +65,9 @@ fn every_site_names_a_broker_alarm_for_as_long_as_it_lasts() {
         for site in SITES {
             let problems = &seen.statuses[site].problems;
             if elapsed >= FIRST_REPORT_TIME
-                && !problems.iter().any(|problem| problem.remedy.contains("alarm"))
+                && !problems
+                    .iter()
+                    .any(|problem| problem.remedy.contains("memory or disk"))
             {
                 violations.push(format!("{site} does not name the alarm"));
             }

@@ -352,7 +352,7 @@ groups:
         expr: mesh_node:packetboat_unscraped_spool_full:seconds == 0
         labels: { severity: critical, at_fault: "{{ $labels.node }}" }
         annotations:
-          summary: "{{ $labels.node }} is cut off or down. If it is running, its spool is probably full."
+          summary: "{{ $labels.node }} is cut off or down. If it is running, it has probably reached a limit."
           description: >-
             By its last report, the spool of {{ $labels.node }} is estimated to be full now. If the agent is running, it is
             blocking its producers or dropping metrics.

@@ -71,13 +71,13 @@ function capacityOf(members) {
   return seconds.length > 0 && `would last ${capacity(Math.min(...seconds))}`;
 }
 
-/** The estimated time until the spool of a site that cannot be heard is full. */
-function timeLeftOf({ full_seconds }) {
+/** The estimated time until a site that cannot be heard reaches the limit of its spool, or its link's `max_age` or `max_size`. */
+function timeLeftOf({ full_seconds, limit }) {
   if (full_seconds == null) return null;
-  if (full_seconds === 0) return "probably full";
+  if (full_seconds === 0) return limit ? `probably at ${limit}` : "probably full";
 
   const time = capacity(full_seconds);
-  return time.startsWith("over") ? `lasts ${time}` : `full in ~${time}`;
+  return time.startsWith("over") ? `lasts ${time}` : `${limit ?? "full"} in ~${time}`;
 }
 
 /** What the sites among `members` have accepted and is not yet in the database. A relay need not be a site. */

@@ -88,8 +88,8 @@ function ofNetwork({ round_trip_ms, retransmission_ratio }) {
   };
 }
 
-function ofEstimate({ full_seconds }) {
-  return { "full in (estimated)": full_seconds == null ? null : capacity(full_seconds) };
+function ofEstimate({ full_seconds, limit = "full" }) {
+  return { [`${limit} in (estimated)`]: full_seconds == null ? null : capacity(full_seconds) };
 }
 
 function queue({ name, messages, consumers }) {

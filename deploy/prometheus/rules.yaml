@@ -187,16 +187,16 @@ groups:
             label_replace(packetboat_site_state{state="current"}, "node", "$1", "origin", "(.+)")
             unless on (mesh, node) mesh_origin_database:packetboat_late_site:info
           )
-      # The backlog of each site, as on the dashboards: its own figure, or else the largest over its databases. Among competing
-      # consumers, a measurement overrules an estimate.
+      # The backlog of each site, as on the dashboards: its own figure, or else the largest over its databases. Routes add up. Among the
+      # competing consumers of a route, a measurement overrules an estimate.
       - record: mesh_node_source:packetboat_site_backlog:metrics
         expr: >-
           max by (mesh, node, source) (label_replace(
             topk by (mesh, origin) (1,
               packetboat_site_backlog_metrics{database=""}
-              or on (mesh, origin) (
-                packetboat_site_backlog_metrics{source="measured"} or on (mesh, origin, database) packetboat_site_backlog_metrics
-              )
+              or on (mesh, origin) sum by (mesh, origin, database, source) (topk by (mesh, origin, database, route) (1,
+                packetboat_site_backlog_metrics{source="measured"} or on (mesh, origin, database, route) packetboat_site_backlog_metrics
+              ))
             ),
           "node", "$1", "origin", "(.+)"))
       # An agent that Prometheus can scrape needs no estimate for its spool alerts.

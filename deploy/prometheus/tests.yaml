@@ -585,6 +585,7 @@ tests:
       - { series: 'packetboat_site_backlog_metrics{instance="c2", mesh="acme", origin="us", database="eu", source="estimated"}', values: 900x5 }
       - { series: 'packetboat_site_backlog_metrics{instance="c3", mesh="acme", origin="us", database="dr", source="estimated"}', values: 500x5 }
       - { series: 'packetboat_site_backlog_metrics{instance="c4", mesh="acme", origin="us", database="dr", source="estimated"}', values: 490x5 }
+      - { series: 'packetboat_site_backlog_metrics{instance="c5", mesh="acme", origin="us", database="dr", route="mq2", source="estimated"}', values: 30x5 }
     alert_rule_test:
       - eval_time: 5m
         alertname: PacketboatDown
@@ -594,7 +595,7 @@ tests:
               summary: us is not responding.
               description: >-
                 Prometheus cannot reach us at a:9613. If the process is down, it is not accepting metrics.
-                Backlog: 500 metrics (estimated, if the agent is running).
+                Backlog: 530 metrics (estimated, if the agent is running).
               runbook_url: file:///usr/share/doc/packetboat/docs/runbook.md#packetboatdown
               dashboard_url: ""
 

@@ -61,7 +61,7 @@ use crate::network::NetworkPathView;
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
 use crate::peers::PeerView;
 use crate::problems::StatusProblem;
-use crate::site_backlog::SiteBacklogView;
+use crate::site_backlog::{SiteBacklog, SiteBacklogView};
 use crate::sites::{DeliveryGap, WatermarkView};
 use crate::topology_file::LoadedTopologyView;
 
@@ -110,6 +110,8 @@ pub struct NodeStatus {
     pub watermarks: Vec<WatermarkView>,
     /// The backlog of each site for which the node has the whole figure.
     pub site_backlogs: Vec<SiteBacklogView>,
+    /// The part of the node's own backlog that is in its spool. `None` if it relays other sites.
+    pub spool_backlog: Option<SiteBacklog>,
     /// The presumed backlog and remaining time of each agent that sends to this node and is cut off.
     pub estimates: Vec<SpoolEstimate>,
     /// The time ranges whose metrics arrived late, newest first.

@@ -31,6 +31,8 @@ pub struct InboundFeed {
     pub has_hold: bool,
     /// Whether that broker has `verify_senders`.
     pub is_verified: bool,
+    /// Whether a failover list on the way can make the same metrics take another feed.
+    pub has_failover: bool,
     /// The competing consumers at that broker, sorted.
     pub competing_consumers: Vec<String>,
     /// Whether each of them has a status listener that this node can reach.
@@ -99,7 +101,12 @@ impl<'m> MeshGraph<'m> {
             None => BacklogId::Subscribers(backlog.queue).to_string(),
         };
         let origins = self.origins(&backlog.sender.name, backlog.queue);
+        let has_failover = origins
+            .iter()
+            .filter_map(|origin| self.agent(origin))
+            .any(|agent| agent.forward.iter().any(|link| link.to.len() > 1));
         let mut feed = InboundFeed {
+            has_failover,
             sender: backlog.sender.name.clone(),
             backlog: name,
             queue: queue.to_owned(),

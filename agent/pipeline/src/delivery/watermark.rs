@@ -62,7 +62,7 @@ use feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use in_progress::InProgressMessages;
 pub use message::{OriginWatermarks, WatermarkMessage};
 use message::{WatermarkClaim, advance_watermarks};
-use outlook::{AgentContact, DatedOutlook};
+use outlook::{AgentContact, DatedOutlook, SiteRoute};
 pub use outlook::{BacklogLimit, BacklogOutlook, OriginOutlooks};
 pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
 use reader_spools::ReaderSpoolLossDetector;
@@ -147,6 +147,8 @@ struct WatermarkTrackerState {
     arrivals: Arrivals,
     /// By agent.
     contacts: HashMap<String, AgentContact>,
+    /// By site.
+    routes: HashMap<String, SiteRoute>,
 
     /// The state for links with `acks: broker`.
     reconciliation: BrokerReconciliationState,
@@ -261,17 +263,28 @@ impl WatermarkTracker {
         site_clock: ClockOffset,
         now: WallTime,
     ) {
-        let first = to_local_time(accepted_at.first, site_clock);
-        let last = to_local_time(accepted_at.last, site_clock);
+        let accepted_at = TimeRange {
+            first: to_local_time(accepted_at.first, site_clock),
+            last: to_local_time(accepted_at.last, site_clock),
+        };
 
-        // The batch is a sign of life from each agent that it has passed through.
         let state = &mut *self.0.lock();
-        for agent in origin.hops.iter().filter(|agent| state.origins.contains(&***agent)) {
-            state
-                .contacts
-                .entry(agent.to_string())
-                .or_default()
-                .record(TimeRange { first, last }, now);
+        let site = origin.site();
+        let Some(sender) = origin.hops.last() else { return };
+        if !state.origins.contains(&**sender) {
+            return;
+        }
+
+        state
+            .contacts
+            .entry(sender.to_string())
+            .or_default()
+            .record(accepted_at, now);
+        if state.origins.contains(site) {
+            let route = state.routes.entry(site.to_owned());
+            route
+                .or_insert_with(|| SiteRoute::new(Arc::clone(sender)))
+                .record(sender, accepted_at, now);
         }
     }
 
@@ -476,6 +489,7 @@ impl WatermarkTracker {
         state.downtimes.rotate();
         state.reader_spools.give_up_on_removed_readers(&state.plan.sites, now);
 
+        state.routes.retain(|site, _| state.plan.sites.contains(site));
         state.contacts.retain(|site, _| state.plan.sites.contains(site));
         state.planned_at.retain(|site, _| state.plan.sites.contains(site));
         for origin in &state.origins {

@@ -90,9 +90,7 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
         (Some(backlog), _) => site_backlog_cells(backlog),
         // Without a writer's figure, only the node's own spool is known.
         (None, Some(lines)) => [
-            TableCell::number(format_metrics(
-                lines.saturating_add(stats.unacknowledged_metrics.unwrap_or(0)),
-            )),
+            TableCell::number(format_metrics(lines)),
             TableCell::number(stats.oldest_seconds.map(format_seconds).unwrap_or_default()),
         ],
         (None, None) if node.kind == NodeKind::Agent => [TableCell::number("?"), TableCell::default()],

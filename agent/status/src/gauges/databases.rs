@@ -71,7 +71,7 @@ impl NodeGauges<'_> {
         &self,
         registry: &MetricRegistry,
     ) -> Result<(), MetricsError> {
-        let labels = ["mesh", "origin", "database", "source"];
+        let labels = ["mesh", "origin", "database", "route", "source"];
 
         let help = "Metrics that the origin has accepted and that are not yet in the database, without replays. \
                     `source` is measured or estimated. `database` is empty in the origin's own figure.";
@@ -80,9 +80,9 @@ impl NodeGauges<'_> {
         let help = "Time since the origin accepted the oldest of those metrics; 0 if there is none.";
         let ages = registry.register_gauge_vec("packetboat_site_backlog_age_seconds", help, &labels)?;
 
-        for SiteBacklogView { origin, database, backlog } in &self.status.site_backlogs {
+        for SiteBacklogView { origin, database, route, backlog } in &self.status.site_backlogs {
             let database = database.as_deref().unwrap_or_default();
-            let values = [&*self.status.mesh, origin, database, backlog.source.into()];
+            let values = [&*self.status.mesh, origin, database, route, backlog.source.into()];
             counts.with_label_values(&values).set(backlog.metrics as f64);
             ages.with_label_values(&values).set(backlog.oldest_seconds as f64);
         }

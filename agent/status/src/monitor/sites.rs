@@ -12,7 +12,7 @@ use spool::SpoolReport;
 use super::NodeMonitor;
 use crate::next_hop::NextHopKind;
 use crate::silence::LocalOutages;
-use crate::site_backlog::{BacklogEvidence, SiteBacklogView};
+use crate::site_backlog::{BacklogEvidence, SiteBacklog, SiteBacklogView};
 use crate::sites::{ReplayActivity, SavedSiteHistory, SiteMonitor, WatermarkView, WriterEvidence};
 use crate::{NodeKind, SpoolForecastView, health};
 
@@ -54,13 +54,13 @@ impl NodeMonitor {
         BacklogEvidence { watermarks, spool, forecast: &state.forecast, now: now.wall }.outlooks(&[outlet])
     }
 
-    /// The backlog of each site for which this node has the whole figure.
+    /// The backlog of each site for which this node has the whole figure, and the node's own backlog in its spool.
     pub(super) fn site_backlogs(
         &self,
         watermarks: &WatermarkSnapshot,
         spool: &SpoolReport,
         now: WallTime,
-    ) -> Vec<SiteBacklogView> {
+    ) -> (Vec<SiteBacklogView>, Option<SiteBacklog>) {
         let modes = self.0.delivery.acks().modes;
         let mut outlets: Vec<_> = watermarks.plan.outlets.iter().collect();
         outlets.retain(|outlet| match &outlet.destination {
@@ -69,7 +69,8 @@ impl NodeMonitor {
         });
 
         let forecast = &self.lock_state().forecast;
-        BacklogEvidence { watermarks, spool, forecast, now }.site_backlogs(&outlets, &modes)
+        let evidence = BacklogEvidence { watermarks, spool, forecast, now };
+        (evidence.site_backlogs(&outlets, &modes), evidence.spool_backlog(&outlets))
     }
 
     pub(super) fn watermark_snapshot(&self, now: ClockReading) -> WatermarkSnapshot {

@@ -131,7 +131,7 @@ impl NodeMonitor {
         snapshot.unverified = UnverifiedRange::sort_and_dedup(evicted_ranges.chain(snapshot.unverified));
 
         let watermarks = self.rate_sites(&snapshot, &spool, now);
-        let site_backlogs = self.site_backlogs(&snapshot, &spool, now.wall);
+        let (site_backlogs, spool_backlog) = self.site_backlogs(&snapshot, &spool, now.wall);
         let estimates = estimate_spools(find_silent_feeds(&snapshot, now.wall), &watermarks, &peers);
 
         Ok(NodeStatus {
@@ -152,6 +152,7 @@ impl NodeMonitor {
             losses,
             watermarks,
             site_backlogs,
+            spool_backlog,
             estimates,
             unverified: snapshot.unverified,
             duplicate_agents: snapshot.duplicate_agents,

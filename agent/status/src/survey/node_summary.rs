@@ -11,7 +11,7 @@ use topology::text::truncate;
 use crate::events::{self, OutageEvent};
 use crate::next_hop::NextHopKind;
 use crate::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
-use crate::site_backlog::SpoolBacklog;
+use crate::site_backlog::SiteBacklog;
 use crate::{LinkStatusView, NodeKind, NodeStatus, network};
 
 /// A database restart takes less time than this.
@@ -30,7 +30,7 @@ pub(super) struct SurveyedNodeSummary {
     /// The time on its clock.
     pub(super) clock_time: WallTime,
     pub(super) stats: SurveyedNodeStats,
-    pub(super) spool_backlog: Option<SpoolBacklog>,
+    pub(super) spool_backlog: Option<SiteBacklog>,
     /// Worst first.
     pub(super) problems: Vec<StatusProblem>,
     pub(super) producers: Vec<ProducerSummary>,
@@ -104,7 +104,7 @@ impl SurveyedNodeSummary {
         Self {
             clock_time: status.now_ms,
             stats: SurveyedNodeStats::from_status(status),
-            spool_backlog: SpoolBacklog::from_status(status),
+            spool_backlog: status.spool_backlog,
             problems: worst_problems(status),
             producers: top_producers(status),
             edges: bounded_edges(status),

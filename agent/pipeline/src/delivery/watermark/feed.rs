@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 use topology::model::InboundFeed;
 
-use super::FEED_LAG_THRESHOLD;
 use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
 use super::outlook::DatedOutlook;
 use super::unverified::FeedUnverifiedRanges;
+use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
 /// The longest `every` plus the longest `wait` of an aggregate.
 const MAX_AGGREGATION_DELAY: Duration = Duration::from_secs(2 * 24 * 3600);
@@ -189,14 +189,15 @@ impl FeedWatermarkState {
         }
     }
 
-    /// The latest outlook of each origin that has one.
+    /// The latest outlook of each origin, unless the sender has stopped reporting on it.
     pub(super) fn outlooks(&self) -> impl Iterator<Item = (&String, &DatedOutlook)> {
-        let sender_outlook = self
-            .checkpoint
-            .outlook
-            .as_ref()
-            .map(|outlook| (&self.config.sender, outlook));
-        self.checkpoint.relayed_outlooks.iter().chain(sender_outlook)
+        let sender_outlook = self.checkpoint.outlook.as_ref();
+        let latest_report = sender_outlook.map(|outlook| outlook.reported_ms).unwrap_or_default();
+
+        let relayed_outlooks = self.checkpoint.relayed_outlooks.iter();
+        relayed_outlooks
+            .filter(move |(_, outlook)| latest_report.since(outlook.reported_ms) < LATE_THRESHOLD)
+            .chain(sender_outlook.map(|outlook| (&self.config.sender, outlook)))
     }
 
     /// Processes a `watermark` from the feed's sender.

@@ -21,7 +21,7 @@ const TIMESTAMP_ENTRY_BYTES: usize = 18;
 /// The JSON size of one set-aside entry, excluding the names.
 const SET_ASIDE_ENTRY_BYTES: usize = 40;
 /// The JSON size of one relayed outlook, excluding the origin name.
-const OUTLOOK_ENTRY_BYTES: usize = 140;
+const OUTLOOK_ENTRY_BYTES: usize = 210;
 /// Bounds the memory per watermark. That many parts hold thousands of origins.
 const MAX_SPANS: usize = 256;
 

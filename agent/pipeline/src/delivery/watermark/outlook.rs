@@ -8,6 +8,7 @@
 //! broker. One rule therefore covers every outage: add the site's rate for the time of the silence.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
@@ -34,7 +35,10 @@ pub struct BacklogOutlook {
     pub limit: BacklogLimit,
     /// The number of metrics that are in the backlog now, without replays.
     pub waiting_metrics: u64,
-    /// The age of the oldest of them.
+    /// How many of them are queued at a sender that relays the site.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub relay_metrics: u64,
+    /// The age of the oldest waiting metric.
     pub oldest_seconds: u64,
     /// The rate at which the backlog would grow.
     pub metrics_per_minute: u64,
@@ -91,7 +95,55 @@ pub(super) struct AgentContact {
     usual_gap: Duration,
 }
 
+/// The sender through which the latest metrics of a site have arrived. The times are when the site accepted them.
+#[derive(Debug, Clone)]
+pub(super) struct SiteRoute {
+    pub(super) sender: Arc<str>,
+    /// The sender that the site has failed over from, and when.
+    failed_over_from: Option<(Arc<str>, WallTime)>,
+    latest_batch: WallTime,
+}
+
+impl SiteRoute {
+    pub(super) fn new(sender: Arc<str>) -> Self {
+        Self { sender, failed_over_from: None, latest_batch: WallTime::MIN }
+    }
+
+    /// Records a batch from `sender`. An old batch, from a hub that is catching up, does not change the route.
+    pub(super) fn record(&mut self, sender: &Arc<str>, accepted_at: TimeRange, now: WallTime) {
+        if accepted_at.last < self.latest_batch.min(now) {
+            return;
+        }
+
+        self.latest_batch = accepted_at.last;
+        if self.sender != *sender {
+            let previous_sender = std::mem::replace(&mut self.sender, Arc::clone(sender));
+            self.failed_over_from = Some((previous_sender, accepted_at.first));
+        }
+    }
+
+    /// When the site stopped sending through `sender`. `None` if it was not the previous route.
+    pub(super) fn left_at(&self, sender: &str) -> Option<WallTime> {
+        let (previous_sender, time) = self.failed_over_from.as_ref()?;
+        (**previous_sender == *sender).then_some(*time)
+    }
+}
+
 impl BacklogOutlook {
+    /// Adds an `other` backlog that has no metric in common with this one.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        let earliest = std::cmp::min_by_key(self, other, |outlook| outlook.full_seconds.unwrap_or(u64::MAX));
+        Self {
+            waiting_metrics: self.waiting_metrics.saturating_add(other.waiting_metrics),
+            oldest_seconds: self.oldest_seconds.max(other.oldest_seconds),
+            metrics_per_minute: self.metrics_per_minute.saturating_add(other.metrics_per_minute),
+            is_warming_up: self.is_warming_up || other.is_warming_up,
+            is_estimated: self.is_estimated || other.is_estimated,
+            ..earliest
+        }
+    }
+
     /// Extrapolates the outlook over a `silence`.
     fn after(self, silence: Duration, report_age: Duration) -> Self {
         // A full backlog stops growing.
@@ -133,13 +185,45 @@ impl DatedOutlook {
         }
 
         // After a restart of the agent, its earlier rate is the best guess.
-        if self.outlook.is_warming_up && !previous.outlook.is_warming_up {
+        let had_rate = !previous.outlook.is_warming_up && previous.outlook.metrics_per_minute > 0;
+        if self.outlook.is_warming_up && had_rate {
             self.outlook.metrics_per_minute = previous.outlook.metrics_per_minute;
             self.outlook.full_seconds = previous.outlook.full_seconds;
             self.outlook.limit = previous.outlook.limit;
             self.outlook.is_warming_up = false;
         }
         self
+    }
+
+    /// The metrics that remain at a relay which the site no longer sends to, since `left_at` if that is known. The
+    /// site's own backlog counts on its current route.
+    pub(super) fn left_behind(
+        self,
+        left_at: Option<WallTime>,
+        now: WallTime,
+        contact: AgentContact,
+    ) -> BacklogOutlook {
+        let mut outlook = BacklogOutlook {
+            waiting_metrics: self.outlook.relay_metrics,
+            is_estimated: false,
+            ..self.outlook
+        };
+
+        // A relay that is cut off accepts metrics until the site fails over.
+        if now.since(contact.heard_until) >= contact.patience() {
+            let heard_until = contact.heard_until.max(self.reported_ms);
+            let growth_time = left_at.map_or(Duration::ZERO, |time| time.since(heard_until));
+            outlook = outlook.after(growth_time, Duration::ZERO);
+            outlook.oldest_seconds = self
+                .outlook
+                .oldest_seconds
+                .saturating_add(now.since(heard_until).as_secs());
+        }
+
+        if outlook.waiting_metrics == 0 {
+            return BacklogOutlook::default();
+        }
+        BacklogOutlook { full_seconds: None, metrics_per_minute: 0, ..outlook }
     }
 
     /// The outlook at `now`: as reported while there is `contact` with its sender, and otherwise extrapolated.
@@ -184,15 +268,14 @@ impl AgentContact {
         self.heard_until = self.heard_until.max(period.last.min(now));
     }
 
-    /// Whether anything has arrived recently, even from an agent that sends only once per minute.
-    pub(super) fn is_recent(self, now: WallTime) -> bool {
-        now.since(self.heard_until) < LATE_THRESHOLD
-    }
-
     /// A silence of this length is a break.
     fn patience(self) -> Duration {
         (2 * self.usual_gap).clamp(MIN_PATIENCE, FEED_LAG_THRESHOLD)
     }
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 #[cfg(test)]
@@ -265,5 +348,9 @@ mod tests {
         restarted.outlook.is_warming_up = true;
 
         assert_eq!(restarted.or_later(Some(report(0, 0, 0)), at(10)), report(10, 77, 3));
+
+        let drained = DatedOutlook { reported_ms: at(0), outlook: BacklogOutlook::default() };
+        restarted.outlook.metrics_per_minute = 60;
+        assert_eq!(restarted.or_later(Some(drained), at(10)), restarted);
     }
 }

@@ -19,6 +19,8 @@ pub struct WatermarkPlan {
     pub is_origin: bool,
     /// Whether all metrics pass through the spool. A consumer stores only those that its database rejects.
     pub spools_all_metrics: bool,
+    /// Whether the readers at this node's brokers store nothing, so that they acknowledge only what is in the database.
+    pub has_stateless_readers: bool,
     /// All nodes of the mesh.
     pub(crate) sites: BTreeSet<String>,
     /// Whether this node emits self-metrics.
@@ -121,10 +123,20 @@ fn build_watermark_plan(mesh: &NodeMeshContext, node: &str, outlets: Vec<NodeEgr
         ..WatermarkPlan::default()
     };
 
-    // For each origin that this node writes to a database, count all nodes that write it there.
     let Some(own_member) = members.iter().find(|member| member.name == node) else {
         return plan;
     };
+    plan.has_stateless_readers = members
+        .iter()
+        .filter(|member| {
+            member
+                .subscriptions
+                .iter()
+                .any(|(from, _)| own_member.next_hops.contains(from))
+        })
+        .all(|reader| reader.consumer_group.is_some());
+
+    // For each origin that this node writes to a database, count all nodes that write it there.
     for (database, origins) in &own_member.origins_by_database {
         let writers: Vec<_> = members
             .iter()

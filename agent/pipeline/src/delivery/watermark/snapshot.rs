@@ -1,6 +1,6 @@
 //! A copy of the facts that the tracker has established. The `status` crate draws its conclusions from it.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use forwarder::WallTime;
@@ -25,8 +25,6 @@ pub struct WatermarkSnapshot {
     pub sites: Vec<SiteWatermark>,
     /// Sorted by sender.
     pub feeds: Vec<Arc<FeedSnapshot>>,
-    /// The agents whose own watermarks or batches have arrived recently.
-    pub heard_agents: HashSet<String>,
     /// How far each origin with a skewed clock is ahead of this node.
     pub origin_clocks: ClockOffsets,
     /// Newest first.
@@ -76,7 +74,7 @@ pub struct FeedSnapshot {
     pub missing_messages: Option<u64>,
     /// A competing consumer that could not be queried, and its error.
     pub unreachable_competitor: Option<(String, String)>,
-    /// The metrics of each origin that have yet to arrive. Omits the origins that have never reported them.
+    /// The metrics of each origin that have yet to arrive on this feed. Omits the origins that have never reported them.
     pub outlooks: OriginOutlooks,
     /// When the sender's latest outlook was sent, on this node's clock.
     pub outlook_sent_at: Option<WallTime>,
@@ -133,9 +131,7 @@ impl WatermarkTracker {
             });
         }
 
-        let recent_contacts = state.contacts.iter().filter(|(_, contact)| contact.is_recent(now));
         WatermarkSnapshot {
-            heard_agents: recent_contacts.map(|(agent, _)| agent.clone()).collect(),
             plan: Arc::clone(&state.plan),
             sites,
             feeds,
@@ -187,12 +183,6 @@ impl WatermarkTrackerState {
             .iter()
             .find_map(|competitor| self.reconciliation.query_errors.get_key_value(competitor));
 
-        let mut outlooks = OriginOutlooks::new();
-        let contact = self.contacts.get(&feed.config.sender).copied().unwrap_or_default();
-        for (origin, outlook) in feed.outlooks() {
-            outlooks.insert(origin.clone(), outlook.at(now, contact));
-        }
-
         FeedSnapshot {
             config: feed.config.clone(),
             watermarks: checkpoint.watermarks.clone(),
@@ -201,9 +191,45 @@ impl WatermarkTrackerState {
             missing_messages: oldest_pending
                 .map(|claim| claim.send_seqs.difference(&checkpoint.processed_seqs).count()),
             unreachable_competitor: unreachable_competitor.map(|(name, error)| (name.clone(), error.clone())),
-            outlooks,
+            outlooks: self.current_outlooks(feed, now),
             outlook_sent_at: checkpoint.outlook.map(|outlook| outlook.reported_ms),
         }
+    }
+
+    /// The outlooks of `feed` at `now`. Each metric counts on only one feed, although every hub in a failover list
+    /// reports the backlog of its site.
+    fn current_outlooks(&self, feed: &FeedWatermarkState, now: WallTime) -> OriginOutlooks {
+        let sender = &feed.config.sender;
+        let contact = self.contacts.get(sender).copied().unwrap_or_default();
+
+        let mut outlooks = OriginOutlooks::new();
+        for (origin, outlook) in feed.outlooks() {
+            let outlook = if !feed.config.has_failover || self.current_sender(origin) == Some(sender) {
+                outlook.at(now, contact)
+            } else {
+                let left_at = self.routes.get(origin).and_then(|route| route.left_at(sender));
+                outlook.left_behind(left_at, now, contact)
+            };
+            outlooks.insert(origin.clone(), outlook);
+        }
+        outlooks
+    }
+
+    /// The sender through which the metrics of `origin` arrive. Until a batch shows it, that is the one that has
+    /// reported last.
+    fn current_sender(&self, origin: &str) -> Option<&str> {
+        if let Some(route) = self.routes.get(origin) {
+            return Some(&route.sender);
+        }
+
+        let feeds = self.feeds.values().filter(|feed| {
+            feed.config
+                .origins
+                .binary_search_by(|name| name.as_str().cmp(origin))
+                .is_ok()
+        });
+        let latest_feed = feeds.max_by_key(|feed| feed.checkpoint.latest_sent_at)?;
+        Some(&latest_feed.config.sender)
     }
 
     /// Returns the plan's writer counts, plus former origins that still have metrics in transit.

@@ -31,6 +31,7 @@ impl WatermarkTestNode {
 const LARGEST_OUTLOOK: BacklogOutlook = BacklogOutlook {
     full_seconds: Some(999_999_999),
     waiting_metrics: 999_999_999_999,
+    relay_metrics: 999_999_999_999,
     oldest_seconds: 9_999_999,
     metrics_per_minute: 999_999_999,
     is_warming_up: false,

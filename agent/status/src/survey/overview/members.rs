@@ -131,7 +131,8 @@ fn assess_vantage(results: &SurveyResults<'_>) -> Vantage {
 /// Shows the estimates for an unresponsive node, unless its process is known to be down.
 fn apply_estimate(view: &mut MeshNodeView, node: &SurveyedNode, now: WallTime) -> Option<Finding> {
     if NodeCondition::from_state(view.state) == NodeCondition::Down {
-        view.backlog.take_if(|backlog| backlog.is_estimated());
+        view.backlog
+            .take_if(|backlog| backlog.is_estimated() && backlog.metrics > 0);
         return None;
     }
 

@@ -239,6 +239,11 @@ impl SpoolReport {
         self.links.iter().map(SpoolLinkReport::waiting_lines).sum()
     }
 
+    /// The unacknowledged lines that are not part of a replay, summed over all links.
+    pub fn unacknowledged_new_lines(&self) -> i64 {
+        self.links.iter().map(SpoolLinkReport::unacknowledged_new_lines).sum()
+    }
+
     /// When the oldest of the waiting lines was accepted.
     pub fn waiting_since(&self) -> Option<WallTime> {
         self.links.iter().filter_map(|link| link.waiting_since_ms).min()
@@ -341,6 +346,11 @@ impl SpoolLinkReport {
         self.queued_lines().saturating_sub_signed(self.queued_replay_lines)
     }
 
+    /// The unacknowledged lines that are not part of a replay.
+    pub fn unacknowledged_new_lines(&self) -> i64 {
+        (self.unacknowledged_lines() - self.unacknowledged_replay_lines).max(0)
+    }
+
     /// The lines that replays have yet to deliver.
     pub fn undelivered_replay_lines(&self) -> u64 {
         let copied_lines = self.queued_replay_lines + self.unacknowledged_replay_lines;
@@ -353,9 +363,8 @@ impl SpoolLinkReport {
             return self.queued_new_lines();
         }
 
-        let unacknowledged_lines = self.unacknowledged_lines() - self.unacknowledged_replay_lines;
         self.queued_new_lines()
-            .saturating_add_signed(unacknowledged_lines.max(0))
+            .saturating_add_signed(self.unacknowledged_new_lines())
     }
 
     /// Metrics still stored for this link although it is no longer in the topology.

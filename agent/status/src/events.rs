@@ -10,7 +10,9 @@ use spool::{LossEntry, Outage, RejectedSamplesSummary};
 use topology::text::truncate;
 
 use crate::NodeStatus;
+use crate::health::PeerHealthReport;
 use crate::losses::loss_cause;
+use crate::problems::ProblemKind;
 use crate::sites::DeliveryGap;
 
 /// The limit applies to losses and to delays separately, so that many delays cannot hide a loss.
@@ -40,6 +42,7 @@ pub(crate) fn from_status(status: &NodeStatus) -> Vec<OutageEvent> {
     events.extend(status.downtimes.iter().map(downtime_event));
     events.extend(status.unverified.iter().map(unverified_event));
     events.extend(status.database_restarts.iter().map(restart_event));
+    events.extend(status.peer_health.iter().flat_map(peer_loss_events));
     for link in &status.spool.links {
         events.extend(
             link.rejections
@@ -131,6 +134,18 @@ fn loss_event(node: &str, loss: &LossEntry) -> OutageEvent {
     OutageEvent::loss(loss.accepted_first_ms, loss.accepted_last_ms, &text)
 }
 
+/// The losses in a peer's health report. The peer's own list may be out of reach, as in a DMZ.
+fn peer_loss_events(report: &PeerHealthReport) -> impl Iterator<Item = OutageEvent> {
+    let problems = report.problems.iter().map(|entry| &entry.problem);
+    problems
+        .filter(|problem| problem.kind == ProblemKind::DataLost)
+        .map(|problem| {
+            let text = format!("{} reports for {}: {}", report.name, problem.subject, problem.text);
+            let time = problem.since_ms.unwrap_or(report.now_ms);
+            OutageEvent::loss(time, time, &text)
+        })
+}
+
 fn gap_event(gap: &DeliveryGap) -> OutageEvent {
     let DeliveryGap { origin, database, first_ms, last_ms, .. } = gap;
     if gap.resumed_ms.is_some() {
@@ -140,7 +155,7 @@ fn gap_event(gap: &DeliveryGap) -> OutageEvent {
         OutageEvent::delay(
             *first_ms,
             Some(*last_ms),
-            &format!("metrics from {origin} reached {database} late"),
+            &format!("metrics from {origin} were late in {database}"),
         )
     } else {
         OutageEvent::delay(*first_ms, None, &format!("metrics from {origin} are late in {database}"))
@@ -211,6 +226,16 @@ mod tests {
     }
 
     #[test]
+    fn a_loss_that_a_peer_reports_is_listed() {
+        let problem = json!({ "kind": "data_lost", "severity": "critical", "subject": "link eu", "text": "lost 5 metrics", "remedy": "" });
+        let status =
+            consumer_status(json!({ "neighbours_health": [{ "name": "dmz", "problems": [problem] }] }));
+
+        let events = from_status(&status);
+        assert_eq!((events[0].is_loss, &*events[0].text), (true, "dmz reports for link eu: lost 5 metrics"));
+    }
+
+    #[test]
     fn every_list_of_the_outage_history_appears() {
         let mut status = consumer_status(json!({
             "outages": [{ "link": "mq", "state": "down", "began_ms": 1, "waited_lines": 5 }],
@@ -243,7 +268,7 @@ mod tests {
             listed,
             [
                 (false, "link mq of writer is down"),
-                (false, "metrics from us reached g:2003 late"),
+                (false, "metrics from us were late in g:2003"),
                 (true, "g:2003 has a permanent gap for sa: the agent was down for 6m"),
                 (true, "agent sa was not running"),
                 (true, "metrics from dmz are unverified: its spool was replaced"),

@@ -154,6 +154,11 @@ impl SpoolForecast {
         self.links.get(link).map_or(0.0, LinkRates::growth_per_second)
     }
 
+    /// Whether the backlog of `link` has been here too briefly to show its trend.
+    pub(crate) fn is_backlog_new(&self, link: &str) -> bool {
+        self.links.get(link).is_some_and(LinkRates::is_backlog_new)
+    }
+
     /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
     pub(crate) fn drain_seconds(&self, link: &str) -> f64 {
         self.links.get(link).map_or(0.0, LinkRates::drain_seconds)

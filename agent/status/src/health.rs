@@ -139,7 +139,7 @@ impl PeerHealthReport {
                 &status.links,
                 status.now_ms,
             ),
-            unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
+            unacknowledged_metrics: Some(status.spool.unacknowledged_new_lines()),
             disk_available_bytes: status.spool.disk_available_bytes,
             certificate_expiry_seconds,
             round_trip_ms: network::longest_round_trip_ms(&status.links),

@@ -306,6 +306,9 @@ pub struct LinkStatusView {
     /// The metrics per second by which the link falls behind although it is delivering. Only used locally.
     #[serde(skip)]
     pub growth_per_second: f64,
+    /// Whether the backlog has been here too briefly to show its trend. Only used locally.
+    #[serde(skip)]
+    pub is_backlog_new: bool,
     /// The number of reconnects since the link started.
     pub reconnects: u64,
     /// The number of batches that the next hop has confirmed since the link started.
@@ -480,6 +483,7 @@ impl LinkStatusView {
             error_cause: status.fault,
             has_other_broker: status.has_other_broker,
             growth_per_second,
+            is_backlog_new: forecast.is_backlog_new(watch.name()),
             reconnects: status.reconnects,
             confirmed_batches: status.confirmed_batches,
             confirmed_lines: status.confirmed_lines,

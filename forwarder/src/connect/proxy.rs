@@ -168,7 +168,9 @@ pub(crate) async fn negotiate_tunnel(
             unreachable_target_remedy(target)
         )))
     } else {
-        Err(ProxyTunnelLegError::ToProxy(format!("{cause}; if it is an HTTP proxy, use http:// in its URL")))
+        Err(ProxyTunnelLegError::ToProxy(format!(
+            "{cause}; it may be hung, or if it is an HTTP proxy, use http:// in its URL"
+        )))
     }
 }
 

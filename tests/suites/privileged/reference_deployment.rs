@@ -133,7 +133,8 @@ fn rehearse_faults(deployment: &mut ReferenceHosts<'_>, faults: &[(DeploymentFau
             let node = deployment.mesh_page_node(site);
             assert_eq!([&node["level"], &node["condition"]], ["critical", "stalled"]);
             assert!(node["estimate"]["full_seconds"].is_u64(), "{node}");
-            assert!(deployment.run_status_check().contains("waiting=U"));
+            assert_eq!(node["backlog"]["source"], "estimated", "{node}");
+            assert!(!deployment.run_status_check().contains("waiting=U"));
             assert!(deployment.run_status_check().contains("is cut off or down. Spool "));
             assert!(alertmanager.has_description_with("Estimated time until its spool is full: "));
             assert!(deployment.panel_value("Backlog").is_some_and(|metrics| metrics > 0.0));

@@ -6,7 +6,7 @@ use forwarder::WallTime;
 use forwarder::humanize::format_thousands;
 use serde::Serialize;
 use status::losses::format_date_time;
-use status::survey::overview::{HealthLevel, MeshNodeView, MeshOverview};
+use status::survey::overview::{HealthLevel, MeshNodeView, MeshOverview, NodeCondition};
 use status::{NodeKind, NodeStatus};
 
 use super::node_page::{format_seconds, site_backlog_cells, watermark_age_cell};
@@ -89,12 +89,12 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
     let [backlog, oldest] = match (node.backlog, stats.waiting_metrics) {
         (Some(backlog), _) => site_backlog_cells(backlog),
         // Without a writer's figure, only the node's own spool is known.
-        (None, Some(lines)) => [
+        (None, Some(lines)) if node.condition != NodeCondition::Down => [
             TableCell::number(format_metrics(lines)),
             TableCell::number(stats.oldest_seconds.map(format_seconds).unwrap_or_default()),
         ],
-        (None, None) if node.kind == NodeKind::Agent => [TableCell::number("?"), TableCell::default()],
-        (None, None) => Default::default(),
+        (None, _) if node.kind == NodeKind::Agent => [TableCell::number("?"), TableCell::default()],
+        (None, _) => Default::default(),
     };
 
     let mut full_time = stats.full_seconds.map(format_seconds);

@@ -240,7 +240,7 @@ fn backlog_row(
         TableCell::number(drain_time),
         rate,
         number_cell(non_negative(report.delivered.lines)),
-        nonzero_cell(report.unacknowledged_lines() - report.unacknowledged_replay_lines),
+        nonzero_cell(report.unacknowledged_new_lines()),
         nonzero_cell(report.undelivered_replay_lines().cast_signed()),
         nonzero_cell(report.set_aside.lines),
         nonzero_cell(report.held.lines),

@@ -72,7 +72,9 @@ function calm(nodes) {
   // A link may be down for a few seconds before it counts as a problem.
   const connecting = are(nodes.filter((node) => node.state === "connecting" || node.links.some(isBroken)), "connecting");
   const isBlind = having("unknown").some(({ kind }) => kind !== "broker");
-  const verdict = connecting || (isBlind && "? State unknown") || (note ? "✓ No known problems" : "✓ All nodes healthy");
+  // So may a site be silent.
+  const silent = are(nodes.filter(({ backlog }) => backlog?.source === "estimated" && backlog.oldest_seconds >= 45), "overdue");
+  const verdict = connecting || (silent && `? ${silent}`) || (isBlind && "? State unknown") || (note ? "✓ No known problems" : "✓ All nodes healthy");
   return html("p", { class: "calm" }, verdict, note ? [" ", html("small", {}, note)] : null);
 }
 

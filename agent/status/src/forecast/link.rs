@@ -8,6 +8,9 @@ use spool::SpoolLinkReport;
 use super::recent_values::RecentValues;
 use crate::MAX_IN_FLIGHT_AGE;
 
+/// A backlog gets this long to show its trend.
+const NEW_BACKLOG_TIME: Duration = Duration::from_secs(45);
+
 /// What a running link reports about itself.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LinkProgress<'a> {
@@ -32,6 +35,9 @@ pub(super) struct LinkRates {
     paced_rate: Option<u64>,
 
     has_backlog: bool,
+    /// When the backlog was first seen to have old lines.
+    late_since: Option<SteadyTime>,
+    is_backlog_new: bool,
     replay_lines: u64,
     /// The lines that need no further acknowledgement, and when their number last changed.
     completed: Option<(i64, SteadyTime)>,
@@ -95,6 +101,11 @@ impl LinkRates {
         self.catch_up_lines
             .record(link.backlog.lines + link.unacknowledged_lines(), now.steady());
         self.has_backlog = link.backlog.lines > 0;
+
+        self.late_since = is_old(link.oldest_ms).then(|| self.late_since.unwrap_or(now.steady()));
+        self.is_backlog_new = self
+            .late_since
+            .is_none_or(|time| now.steady().since(time) < NEW_BACKLOG_TIME);
     }
 
     fn time_without_completion(&mut self, link: &SpoolLinkReport, now: SteadyTime) -> Duration {
@@ -103,6 +114,11 @@ impl LinkRates {
 
         let (_, changed_at) = *self.completed.get_or_insert((lines, now));
         now.since(changed_at)
+    }
+
+    /// Whether the backlog has been here only briefly. Its lines can be old if they have waited at another node.
+    pub(super) fn is_backlog_new(&self) -> bool {
+        self.is_backlog_new
     }
 
     /// Whether all new metrics pile up.

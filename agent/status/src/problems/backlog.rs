@@ -125,7 +125,10 @@ impl Backlog<'_> {
         }
 
         let is_grace_period_over = self.status.now_ms.since(self.link.since_ms) >= CRITICAL_OUTAGE_THRESHOLD;
-        self.drain_seconds().is_none() && is_grace_period_over && !self.link.is_paced
+        self.drain_seconds().is_none()
+            && is_grace_period_over
+            && !self.link.is_paced
+            && !self.link.is_backlog_new
     }
 
     fn in_backoff(&self) -> StatusProblem {

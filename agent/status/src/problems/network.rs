@@ -79,10 +79,7 @@ pub(super) fn may_be_cut_behind_tunnel(link: &LinkStatusView, now: WallTime) -> 
         return true;
     }
 
-    let is_silent = match link.state {
-        LinkState::Stalled => !link.trickles,
-        _ => is_next_hop_silent(link, now),
-    };
+    let is_silent = (link.state == LinkState::Stalled && !link.trickles) || is_next_hop_silent(link, now);
     is_silent
         && next_hop
             .addresses

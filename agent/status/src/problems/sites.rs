@@ -18,8 +18,7 @@ use crate::losses::{format_date, format_unverified_range};
 use crate::sites::{SiteWatermarkStatus, WatermarkView, WriterDelay};
 
 /// The advice for a delay whose trend is not known yet.
-pub(crate) const CHECK_AGAIN_ADVICE: &str =
-    "Check again in a minute; an ETA appears once the backlog shrinks";
+pub(crate) const CHECK_AGAIN_ADVICE: &str = "Check again in a minute; an ETA needs steady progress";
 
 /// `None` if the state needs no action.
 fn severity_for_state(state: SiteWatermarkStatus) -> Option<Severity> {

@@ -354,7 +354,7 @@ fn a_slow_graphite_and_one_that_catches_up() {
         just_up,
         &[
             "Info link eu: backlog not shrinking yet: 3,100,000 metrics waiting, oldest 1m | Check again in a minute; an \
-           ETA appears once the backlog shrinks",
+           ETA needs steady progress",
         ],
     );
 }

@@ -221,6 +221,7 @@ fn rate_late_watermark(site: &SiteEvidence, writer: &WriterEvidence) -> Watermar
     let eta_seconds = match (writer.drain_seconds.get(&blockage.node), site.eta) {
         (Some(&seconds), _) => Some(seconds),
         (None, Some(eta)) if is_progressing => Some(eta.as_secs()),
+        (None, None) if is_progressing => writer.drain_seconds.get(&site.origin).copied(),
         (None, _) => None,
     };
     let state = if is_progressing || is_recovering || eta_seconds.is_some() {

@@ -135,7 +135,7 @@ impl SurveyedNodeStats {
             topology_age_seconds: topology.map_or(0, |topology| age_seconds(topology.loaded_ms)),
             unreachable_databases: unreachable_databases(status),
             waiting_metrics: backlog_metrics,
-            unacknowledged_metrics: Some(status.spool.unacknowledged_lines()),
+            unacknowledged_metrics: Some(status.spool.unacknowledged_new_lines()),
             oldest_seconds: status.spool.oldest_accepted_at().map(age_seconds),
             full_seconds: status.forecast.full_seconds,
             capacity_seconds: status

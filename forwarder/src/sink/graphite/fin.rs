@@ -201,6 +201,11 @@ pub(super) fn check_fin_is_receipt(
         return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
     }
 
+    // Probes prove nothing if none got a response. A TLS tunnel that is cut keeps them open in its handshake.
+    if fin.silence >= LATE_RESPONSE_TIME && fin.matches_typical_timeout() && !evidence.has_paused {
+        return Err(GraphiteConnectionFailure::PossiblePeerTimeout);
+    }
+
     // A half-close timeout would close probes after the same delay. For example, if a probe has stayed half-closed for
     // 20 s, a FIN after 15 s did not come from that timeout.
     if !is_late || evidence.min_half_close_timeout >= fin.latency + TIMEOUT_PROOF_MARGIN {
@@ -308,9 +313,16 @@ mod tests {
             (
                 "a carbon that reads older connections first",
                 SMALL_CARRIER_BYTES,
-                [35.0, 30.0, 30.0],
-                probe_waits(31),
+                [37.5, 32.5, 32.5],
+                probe_waits(34),
                 Ok(()),
+            ),
+            (
+                "a TLS tunnel that is cut",
+                SMALL_CARRIER_BYTES,
+                [65.0, 60.0, 60.0],
+                probe_waits(62),
+                Err(GraphiteConnectionFailure::PossiblePeerTimeout),
             ),
             (
                 "a balancer with a Graphite that hangs",

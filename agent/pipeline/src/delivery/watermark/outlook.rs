@@ -156,6 +156,8 @@ impl BacklogOutlook {
 
         let oldest_seconds = if waiting_metrics == 0 {
             0
+        } else if self.limit == BacklogLimit::MaxAge && growth_time < silence {
+            self.oldest_seconds.saturating_add(growth_time.as_secs())
         } else if self.oldest_seconds == 0 {
             silence.as_secs()
         } else {
@@ -221,7 +223,10 @@ impl DatedOutlook {
         }
 
         if outlook.waiting_metrics == 0 {
-            return BacklogOutlook::default();
+            return BacklogOutlook {
+                is_upstream: outlook.is_upstream,
+                ..BacklogOutlook::default()
+            };
         }
         BacklogOutlook { full_seconds: None, metrics_per_minute: 0, ..outlook }
     }
@@ -319,6 +324,13 @@ mod tests {
         assert_eq!(figures_at(39), (0, 0, Some(600), false));
         assert_eq!(figures_at(40), (1000, 10, Some(590), true));
         assert_eq!(figures_at(9030), (60_000, 9000, Some(0), true));
+    }
+
+    #[test]
+    fn the_age_stops_at_max_age() {
+        let mut report = report(0, 5000, 50);
+        report.outlook.limit = BacklogLimit::MaxAge;
+        assert_eq!(report.at(at(9000), contact_with_batches([])).oldest_seconds, 650);
     }
 
     #[test]

@@ -38,6 +38,7 @@ USUAL_STEP_SECONDS = 60
 LEADING_STEPS = 3
 MAX_FINDINGS_IN_SUMMARY = 3
 MAX_FINDINGS = 50
+MAX_ERROR_BODY_BYTES = 500
 
 
 class CheckError(Exception):
@@ -83,6 +84,8 @@ class State:
     evaluated_until: int | None = None
     status: int = UNKNOWN
     findings: list[str] = field(default_factory=lambda: ["nothing has been evaluated yet"])
+    # The series that matched the target in the index of VictoriaMetrics, if `--silent` needed them.
+    indexed_names: list[str] | None = None
 
 
 class Graphite:
@@ -92,6 +95,8 @@ class Graphite:
         self.url = url.rstrip("/")
         self.deadline = time.monotonic() + timeout
         self.credentials = credentials_file.read_bytes().strip() if credentials_file else None
+        # Known after the first fetch.
+        self.is_victoriametrics = False
 
     def fetch(self, target: str, start: int, end: int) -> list[Series]:
         try:
@@ -101,21 +106,44 @@ class Graphite:
             except urllib.error.HTTPError as error:
                 if error.code != http.HTTPStatus.BAD_REQUEST:
                     raise
+            self.is_victoriametrics = True
             return [parse_json_series(series) for series in json.loads(self.render(target, start, end, "json"))]
         except (OSError, http.client.HTTPException) as error:
-            raise CheckError(f"cannot query {self.url} for {target}: {error}") from error
+            raise CheckError(f"cannot query {self.url} for {target}: {describe_error(error)}") from error
         except (KeyError, TypeError, ValueError) as error:
             raise CheckError(f"the response of {self.url} is not from Graphite's render API; check --url") from error
 
+    def fetch_indexed_names(self, pattern: str) -> list[str]:
+        """Lists the series in VictoriaMetrics that match `pattern`, however old their points are."""
+        try:
+            names = json.loads(self.get("metrics/expand", {"query": pattern, "leavesOnly": 1}))
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            raise CheckError(f"cannot query {self.url}/metrics/expand for {pattern}: {describe_error(error)}") from error
+        if not isinstance(names, list):
+            raise CheckError(f"the response of {self.url}/metrics/expand is not from VictoriaMetrics; check --url")
+        return names
+
     def render(self, target: str, start: int, end: int, response_format: str) -> str:
         query = {"target": target, "from": start, "until": end, "format": response_format, "noCache": "true"}
-        request = urllib.request.Request(f"{self.url}/render?{urllib.parse.urlencode(query)}")
+        return self.get("render", query)
+
+    def get(self, path: str, query: dict[str, Any]) -> str:
+        request = urllib.request.Request(f"{self.url}/{path}?{urllib.parse.urlencode(query)}")
         if self.credentials:
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(self.credentials).decode()}")
 
         with urllib.request.urlopen(request, timeout=max(1, self.deadline - time.monotonic())) as response:
             body: bytes = response.read()
         return body.decode(errors="replace")
+
+
+def describe_error(error: Exception) -> str:
+    """Includes the start of an HTTP error's response body, on the same line."""
+    if not isinstance(error, urllib.error.HTTPError):
+        return str(error)
+
+    body = " ".join(error.read(MAX_ERROR_BODY_BYTES).decode(errors="replace").split())
+    return f"{error}: {body}" if body else str(error)
 
 
 def parse_json_series(series: dict[str, Any]) -> Series:
@@ -173,13 +201,35 @@ def fetch_watermark(graphite: Graphite, site: str, database: str | None, now: in
 def fetch_interval(graphite: Graphite, target: str, start: int, end: int) -> list[Series]:
     """Fetches `target`, including the point that covers `start`."""
     all_series = graphite.fetch(target, start - LEADING_STEPS * USUAL_STEP_SECONDS, end)
-    if not all_series:
-        raise CheckError(f"no series matches {target}")
 
-    step = max(series.step for series in all_series)
+    step = max((series.step for series in all_series), default=USUAL_STEP_SECONDS)
     if step > USUAL_STEP_SECONDS:
         return graphite.fetch(target, start - LEADING_STEPS * step, end)
     return all_series
+
+
+def fetch_existing_names(graphite: Graphite, target: str) -> list[str]:
+    """VictoriaMetrics omits a series without points in the requested range, so only its index shows a long silence."""
+    if "(" in target:
+        raise CheckError(
+            "on VictoriaMetrics, --silent cannot detect a stopped series inside a function; "
+            "move --silent to a separate check whose --target has no functions"
+        )
+    return graphite.fetch_indexed_names(target)
+
+
+def select_expected_names(names: list[str], previous_names: list[str] | None) -> set[str]:
+    """Leaves out the names that are new in this run, because the index is up to ten seconds ahead of the render API."""
+    if previous_names is None:
+        return set(names)
+    return set(names) & set(previous_names)
+
+
+def add_omitted_series(all_series: list[Series], expected_names: set[str], start: int, end: int) -> list[Series]:
+    """Adds a series of nulls for each expected name that is not in `all_series`, as graphite-web would."""
+    omitted_names = expected_names - {series.name for series in all_series}
+    nulls: list[float | None] = [None] * ((end - start) // USUAL_STEP_SECONDS)
+    return all_series + [Series(name, start, USUAL_STEP_SECONDS, nulls) for name in sorted(omitted_names)]
 
 
 def fetch_names_with_values(graphite: Graphite, target: str, start: int, end: int) -> set[str]:
@@ -244,7 +294,9 @@ def find_silence(series: Series, limit: int | None, start: int, end: int) -> str
     return f"{series.name} is silent since {format_time(gap_start)}{'' if has_value else ' or earlier'}"
 
 
-def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, complete_until: int, now: int) -> State:
+def evaluate(
+    graphite: Graphite, options: argparse.Namespace, previous: State, expected_names: set[str], complete_until: int, now: int
+) -> State:
     """Evaluates the points that have become complete since the `previous` run. Without any, its result stands."""
     start = previous.evaluated_until or complete_until - FIRST_RUN_SECONDS
     end = min(complete_until, start + MAX_RUN_SECONDS)
@@ -254,6 +306,9 @@ def evaluate(graphite: Graphite, options: argparse.Namespace, previous: State, c
     # A gap that reaches the limit in this interval may have begun before it.
     lookback = options.silent + USUAL_STEP_SECONDS if options.silent else 0
     all_series = fetch_interval(graphite, options.target, start - 2 * lookback, end)
+    all_series = add_omitted_series(all_series, expected_names, start - 2 * lookback, end)
+    if not all_series:
+        raise CheckError(f"no series matches {options.target}")
     if options.silent:
         all_series = remove_new_series(graphite, options.target, all_series, end, now)
 
@@ -286,7 +341,7 @@ def load_state(path: Path) -> State:
         fields = json.loads(path.read_text())
         if fields["format"] != STATE_FORMAT:
             raise ValueError(f"unknown format {fields['format']}")
-        return State(fields["evaluated_until"], fields["status"], fields["findings"])
+        return State(fields["evaluated_until"], fields["status"], fields["findings"], fields.get("indexed_names"))
     except FileNotFoundError:
         return State()
     except (KeyError, TypeError, ValueError) as error:
@@ -323,7 +378,14 @@ def run_check(options: argparse.Namespace) -> int:
 
     watermark, source = fetch_watermark(graphite, options.site, options.database, now)
     if watermark > 0:
-        state = evaluate(graphite, options, state, min(watermark, now) - options.delay, now)
+        indexed_names = None
+        expected_names: set[str] = set()
+        if options.silent and graphite.is_victoriametrics:
+            indexed_names = fetch_existing_names(graphite, options.target)
+            expected_names = select_expected_names(indexed_names, state.indexed_names)
+
+        state = evaluate(graphite, options, state, expected_names, min(watermark, now) - options.delay, now)
+        state.indexed_names = indexed_names
         save_state(options.state_file, state)
 
     status = state.status

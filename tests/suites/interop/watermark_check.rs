@@ -191,6 +191,47 @@ fn a_breach_is_found_in_victoriametrics() {
     });
 }
 
+/// Runs the plugin with `--silent` against VictoriaMetrics until its output contains `text`.
+#[track_caller]
+fn wait_for_silence_check(database: &DatabaseServer, target: &str, text: &str) {
+    let url = format!("http://{}", database.address());
+    poll_until(WAIT_TIMEOUT, text, || {
+        let scratch = ScratchDir::new("watermark-check");
+        let output = plugin_command()
+            .args(["--url", &url, "--site", "us", "--target", target, "--silent", "3m", "--state-file"])
+            .arg(scratch.path().join("state.json"))
+            .output()
+            .unwrap();
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        ok_if(stdout.contains(text), stdout)
+    });
+}
+
+#[test]
+#[cfg_attr(without = "testing", ignore)]
+fn a_long_silence_is_found_in_victoriametrics() {
+    let database = DatabaseServer::start(DatabaseProduct::NewVictoriaMetrics);
+    let now = forwarder::Clock::system().now_seconds();
+
+    let mut lines = format!("carbon.packetboat.c1.complete_until.eu.us {} {}\n", now - 60, now - 60);
+    for age in 60..600 {
+        writeln!(lines, "us.web.load 1 {}", now - age).unwrap();
+    }
+    writeln!(lines, "us.dead.load 1 {}", now - 7200).unwrap();
+    send_lines(database.graphite_address(), &lines);
+
+    wait_for_silence_check(&database, "us.web.load", "OK - 1 series within limits");
+    wait_for_silence_check(&database, "us.*.load", "CRITICAL - us.dead.load is silent since ");
+    wait_for_silence_check(&database, "us.dead.load", "CRITICAL - us.dead.load is silent since ");
+    wait_for_silence_check(&database, "scale(us.*.load,2)", "UNKNOWN - on VictoriaMetrics, --silent cannot");
+}
+
+#[test]
+fn an_http_error_is_reported_with_its_response_body() {
+    let database = DatabaseServer::start(DatabaseProduct::VictoriaMetrics);
+    wait_for_silence_check(&database, "us.*.load", "unsupported path requested");
+}
+
 #[test]
 fn the_plugin_has_the_version_of_packetboat() {
     let plugin = String::from_utf8(plugin_command().arg("--version").output().unwrap().stdout).unwrap();

@@ -5,9 +5,12 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use tests::servers::prometheus::{PrometheusServer, PrometheusVersion};
 use tests::wait::{ok_if, poll_with_interval};
 
+use super::deploy_path;
 use super::loaded_mesh::{LoadedMesh, SITES};
+use super::mesh::MonitoredMesh;
 use super::rendering::{OpenDashboard, Reading};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,6 +207,20 @@ fn graphite_is_down_with_end_to_end_acks() {
     });
     outage.wait_until_shown(&mesh, &OpenDashboard::mesh(&mesh.eu_prometheus), "estimated");
     outage.wait_until_shown(&mesh, &OpenDashboard::mesh(&mesh.full_prometheus), "measured");
+}
+
+#[test]
+fn only_a_hub_is_scraped() {
+    let mesh = MonitoredMesh::start();
+    let [_, hub, _] = mesh.http_addresses();
+    let rules = deploy_path("prometheus/rules.yaml");
+    let prometheus = PrometheusServer::start(PrometheusVersion::Two, &[hub], &rules);
+
+    let dashboard = OpenDashboard::mesh(&prometheus);
+    wait_for("the relayed rate", || {
+        mesh.send_metrics();
+        expect_one(&dashboard.tile("Ingested (scraped nodes)"), "relayed by hubs", 1.0..=f64::MAX)
+    });
 }
 
 #[test]

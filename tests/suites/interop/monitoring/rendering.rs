@@ -30,6 +30,11 @@ impl<'a> OpenDashboard<'a> {
         }
     }
 
+    /// The mesh dashboard, with one node selected.
+    pub(super) fn mesh_with_selection(prometheus: &'a PrometheusServer, instance: String) -> Self {
+        Self { dashboard: Dashboard::read("mesh"), prometheus, instance }
+    }
+
     /// The node dashboard of one node.
     pub(super) fn node(prometheus: &'a PrometheusServer, instance: String) -> Self {
         Self { dashboard: Dashboard::read("node"), prometheus, instance }

@@ -188,7 +188,10 @@ fn graphite_is_down_with_broker_acks() {
         outage.wait_until_shown(&mesh, &OpenDashboard::mesh(prometheus), "estimated");
     }
     let site = OpenDashboard::node(&mesh.full_prometheus, mesh.instance("sa"));
+    let selection = OpenDashboard::mesh_with_selection(&mesh.full_prometheus, mesh.instance("sa"));
     wait_for("the site's empty spool", || {
+        expect_one(&selection.tile("Backlog"), "in the spool", 0.0..=TRANSIT_SECONDS * SITES[1].1 as f64)?;
+        expect_one(&selection.tile("Max backlog age"), "in the spool", 0.0..=TRANSIT_SECONDS)?;
         expect_one(&site.tile("Backlog"), "in the spool", 0.0..=TRANSIT_SECONDS * SITES[1].1 as f64)
     });
 }
@@ -234,6 +237,7 @@ fn a_node_is_unreachable() {
         wait_for("unknown losses, and a known backlog", || {
             expect_one(&dashboard.tile("Nodes down"), "", 1.0..=1.0)?;
             expect(&dashboard.tile("Lost (scraped nodes)"), &[])?;
+            expect_one(&dashboard.tile("Full in (scraped nodes)"), "", 0.0..=f64::MAX)?;
             expect_one(&dashboard.tile("Backlog"), "measured", 0.0..=TRANSIT_SECONDS * TOTAL_RATE)?;
 
             expect(&node.tile("Lost"), &[])?;

@@ -15,6 +15,7 @@ use crate::checks::strace::TracedSyscall;
 pub const TRACED_SYSCALLS: &str = "pwrite64,write,writev,sendto,sendmsg,fsync,fdatasync";
 
 const WAL_FILE: &str = "spool.db-wal";
+const WAL_FILE_HEADER_BYTES: usize = 32;
 const WAL_FRAME_HEADER_BYTES: usize = 24;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// A body is decompressed up to this size.
@@ -69,7 +70,8 @@ pub fn find_violations(
 fn commit_positions(calls: &[TracedSyscall]) -> HashMap<String, usize> {
     let mut commits = HashMap::new();
     let mut uncommitted_lines = HashSet::new();
-    let mut is_commit = false;
+    let mut is_commit = None;
+    let mut has_page = false;
 
     for call in calls
         .iter()
@@ -78,15 +80,22 @@ fn commit_positions(calls: &[TracedSyscall]) -> HashMap<String, usize> {
         // Skip writes that failed or never returned.
         let Some((end, 1..)) = call.exit else { continue };
 
-        if call.bytes.len() == WAL_FRAME_HEADER_BYTES {
+        match call.bytes.len() {
+            WAL_FILE_HEADER_BYTES => continue,
             // These bytes hold the size of the database after a commit. They are zero in other frames.
-            is_commit = call.bytes[4..8] != [0; 4];
-            continue;
+            WAL_FRAME_HEADER_BYTES => is_commit = Some(call.bytes[4..8] != [0; 4]),
+            _ => {
+                uncommitted_lines.extend(lines_in_page(&call.bytes));
+                has_page = true;
+            }
         }
 
-        uncommitted_lines.extend(lines_in_page(&call.bytes));
-        if is_commit {
-            is_commit = false;
+        // SQLite writes a frame's header and its page in either order.
+        if !has_page || is_commit.is_none() {
+            continue;
+        }
+        has_page = false;
+        if is_commit.take() == Some(true) {
             for line in uncommitted_lines.drain() {
                 commits.entry(line).or_insert(end);
             }

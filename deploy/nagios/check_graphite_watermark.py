@@ -179,6 +179,12 @@ def fetch_watermark(graphite: Graphite, site: str, database: str | None, now: in
     for series in graphite.fetch(target, start, now):
         node, _, database_name, _ = series.name.split(".")[2:]
         reports.setdefault(database_name, {})[node] = (int(series.last_value() or 0), series.name)
+
+    # VictoriaMetrics omits the series of a writer that has been silent for the whole range.
+    if graphite.is_victoriametrics:
+        for name in graphite.fetch_indexed_names(target):
+            node, _, database_name, _ = name.split(".")[2:]
+            reports.setdefault(database_name, {}).setdefault(node, (0, name))
     if not reports:
         raise CheckError(f"Graphite has no series {target}; check --site, and `self_metrics` in the topology")
 

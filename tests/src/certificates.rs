@@ -25,7 +25,17 @@ impl CertificateAuthority {
         let subject = format!("/CN={name}");
         run_openssl(
             dir,
-            &["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"],
+            &[
+                "req",
+                "-x509",
+                "-newkey",
+                "ec",
+                "-pkeyopt",
+                "ec_paramgen_curve:prime256v1",
+                "-nodes",
+                "-addext",
+                "keyUsage=critical,keyCertSign,cRLSign",
+            ],
             &[
                 "-keyout",
                 &format!("{name}.key"),

@@ -41,9 +41,9 @@ pub enum DefaultPaceCause {
     /// A node that writes to Graphite has neither `graphite_web` nor `max_rate`.
     #[default]
     NoSetting,
-    /// Those nodes have a setting, so their reports must be missing.
+    /// Every node that writes to Graphite has `graphite_web` or `max_rate`, but reports are missing.
     NoReports,
-    /// The link cannot learn the pace of those nodes.
+    /// The link cannot learn the pace of the nodes that write to Graphite.
     NoFeedback,
 }
 

@@ -189,16 +189,6 @@ mod tests {
     }
 
     #[test]
-    fn quoted_text_is_read_back_unchanged() {
-        for text in
-            ["a.b", "No", "null", "1e3", "", " a", "a: b", "it's \\d+", "\\\t", "\"\u{85}\u{feff}\"", "温度"]
-        {
-            let value: serde_yaml::Value = serde_yaml::from_str(&quote_yaml(text)).unwrap();
-            assert_eq!(value.as_str(), Some(text));
-        }
-    }
-
-    #[test]
     fn each_byte_is_visible() {
         let escape = |text: &[u8]| EscapedBytes(text).to_string();
         assert_eq!(escape("größe \"a\\b\" 温度".as_bytes()), "größe \"a\\b\" 温度");

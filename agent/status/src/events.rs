@@ -74,7 +74,8 @@ pub(crate) fn merge(events: impl IntoIterator<Item = OutageEvent>) -> Vec<Outage
 fn keep_latest(mut events: Vec<OutageEvent>) -> Vec<OutageEvent> {
     events.sort_by_key(|event| (event.last_ms.is_some(), Reverse((event.last_ms, event.first_ms))));
 
-    let (mut losses, mut delays) = (0, 0);
+    let mut losses = 0;
+    let mut delays = 0;
     events.retain(|event| {
         let count = if event.is_loss { &mut losses } else { &mut delays };
         *count += 1;

@@ -119,3 +119,13 @@ fn each_value_has_a_line() {
     check("mesh", 16);
     assert_eq!(line_at_path("# nothing yet", ""), None);
 }
+
+#[test]
+fn quoted_text_is_read_back_unchanged() {
+    for text in
+        ["a.b", "No", "null", "1e3", "", " a", "a: b", "it's \\d+", "\\\t", "\"\u{85}\u{feff}\"", "温度"]
+    {
+        let value: serde_yaml::Value = serde_yaml::from_str(&crate::text::quote_yaml(text)).unwrap();
+        assert_eq!(value.as_str(), Some(text));
+    }
+}

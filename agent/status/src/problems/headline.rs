@@ -124,7 +124,11 @@ pub(crate) fn describe(problem: &StatusProblem, mut facts: HeadlineFacts<'_>) ->
     facts.nodes.dedup();
 
     let fault = describe_fault(problem, &facts)?;
-    let Some(countdown) = facts.countdowns.iter().min_by_key(|it| (it.seconds, it.agent)) else {
+    let earliest = facts
+        .countdowns
+        .iter()
+        .min_by_key(|countdown| (countdown.seconds, countdown.agent));
+    let Some(countdown) = earliest else {
         return Some(fault);
     };
 

@@ -170,7 +170,7 @@ pub(super) fn format_backlog_suffix(status: &NodeStatus, link: &LinkStatusView) 
     }
 }
 
-/// What a link has yet to deliver, either from the local spool or from the agent that it collects from.
+/// The backlog of a link, in the local spool or at the agent that it collects from.
 pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkStatusView) -> i64 {
     if let Some(report) = find_link_report(status, &link.name) {
         return (report.waiting_lines() + report.undelivered_replay_lines()).cast_signed();

@@ -383,7 +383,8 @@ fn a_next_hop_is_not_blamed_for_what_a_proxy_or_a_tunnel_may_have_done() {
     let direct = broker_next_hop();
     let proxied = NextHopDetails { is_behind_proxy: true, ..broker_next_hop() };
     let local = next_hop(NextHopKind::Broker, "eu", "[::1]:61613");
-    let (broker, path) = (Component::broker("eu"), Component::path("edge", "eu"));
+    let broker = Component::broker("eu");
+    let path = Component::path("edge", "eu");
 
     for (next_hop, state, kind, suspect, advice) in [
         (&direct, "down", Other, &broker, "Is the broker running"),
@@ -442,7 +443,8 @@ fn a_silent_agent_may_be_down_and_its_countdown_names_the_limit() {
 
 #[test]
 fn a_replay_is_suggested_only_if_it_can_resend_something() {
-    let (first_ms, last_ms) = (NOW_MS - 3 * HOUR_MS, NOW_MS - 2 * HOUR_MS);
+    let first_ms = NOW_MS - 3 * HOUR_MS;
+    let last_ms = NOW_MS - 2 * HOUR_MS;
     let suggests_replay = |status: &serde_json::Value, reach_hours: u64| {
         let status = NodeStatus {
             replay_reach: Duration::from_secs(reach_hours * SECONDS_PER_HOUR),

@@ -1,5 +1,5 @@
 //! Each node adds what waits in its own spool to the outlooks that its feeds report, and passes the sums on. The node
-//! that writes to the database has the whole figure. So does a site whose consumers acknowledge its metrics.
+//! that writes to the database knows the whole backlog. A site knows it too if its consumers acknowledge end to end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use spool::{LinkMode, SpoolLinkReport, SpoolReport};
 use super::{SiteBacklog, SiteBacklogView};
 use crate::forecast::SpoolForecast;
 
-/// What a node knows about the metrics that are on their way through it.
+/// The inputs from which a node computes site backlogs: its feeds, its spool and its rates.
 pub(crate) struct BacklogEvidence<'a> {
     pub(crate) watermarks: &'a WatermarkSnapshot,
     pub(crate) spool: &'a SpoolReport,
@@ -21,7 +21,7 @@ pub(crate) struct BacklogEvidence<'a> {
 }
 
 impl BacklogEvidence<'_> {
-    /// The backlogs for which this node has the whole figure. `outlets` must omit the best-effort copies.
+    /// The backlogs that this node knows in full. `outlets` must omit the best-effort copies.
     pub(crate) fn site_backlogs(
         &self,
         outlets: &[&NodeEgressRoute],

@@ -1,4 +1,4 @@
-//! What Grafana shows in a panel, given the results of its queries.
+//! Renders the results of a panel's queries as Grafana would.
 
 use serde_json::Value;
 use tests::servers::prometheus::PrometheusServer;

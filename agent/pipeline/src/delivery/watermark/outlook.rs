@@ -15,6 +15,7 @@ use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
+use crate::delivery::replay::message::is_zero;
 
 /// Even a site that sends continuously can seem silent for this long, because Graphite confirms many batches at once.
 const MIN_PATIENCE: Duration = Duration::from_secs(10);
@@ -197,8 +198,8 @@ impl DatedOutlook {
         self
     }
 
-    /// The metrics that remain at a relay which the site no longer sends to, since `left_at` if that is known. The
-    /// site's own backlog counts on its current route.
+    /// The outlook of a hub that is not on the site's current route. It counts only the metrics at that hub, because the
+    /// current route counts the site's own backlog. `left_at` is when the site failed over from it, if that is known.
     pub(super) fn left_behind(
         self,
         left_at: Option<WallTime>,
@@ -277,10 +278,6 @@ impl AgentContact {
     fn patience(self) -> Duration {
         (2 * self.usual_gap).clamp(MIN_PATIENCE, FEED_LAG_THRESHOLD)
     }
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
 }
 
 #[cfg(test)]

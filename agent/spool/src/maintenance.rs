@@ -3,6 +3,7 @@
 pub(super) mod aside;
 pub(super) mod compaction;
 pub(super) mod expiry;
+mod newest_values;
 pub(super) mod records;
 
 use std::cell::RefCell;

@@ -13,16 +13,13 @@ use std::{fs, io};
 use foldhash::quality::FixedState;
 use forwarder::batch::{MAX_BATCH_RAW_BYTES, name_and_timestamp};
 use forwarder::durable_file::FileReplacement;
-use forwarder::{Batch, BatchEncoding, Lane, WallTime};
+use forwarder::{Batch, BatchEncoding, Lane};
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::space::SpaceGrant;
-use crate::space::budget::SpoolWritePurpose;
+use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::backlog_sample::SampledBatch;
 use crate::tables::held::ReplayCopy;
-use crate::transaction::ReplaySeqAllocator;
-use crate::{Spool, SpoolError, SpoolLink};
+use crate::{Spool, SpoolLink};
 
 /// Bounds the memory and the file of a link.
 const MAX_POINTS: usize = 20_000;
@@ -36,7 +33,7 @@ const MAX_RECENT_BYTES: usize = 4 * 1024 * 1024;
 #[derive(Debug, Default)]
 pub(crate) struct OvertakingValues {
     /// The latest timestamp in the backlog, in seconds. `None` without a backlog.
-    backlog_until: Option<i64>,
+    pub(crate) backlog_until: Option<i64>,
     /// The same for the part of it that has been postponed, and that the rest overtakes.
     postponed_until: Option<i64>,
     /// The time on most senders' clocks at the end of the backlog.
@@ -46,7 +43,7 @@ pub(crate) struct OvertakingValues {
     /// The latest batches of the backlog, which have yet to be compared with the lines that were sent after them.
     recent_batches: VecDeque<(BatchRowId, Batch)>,
     recent_bytes: usize,
-    last_backlog_row: BatchRowId,
+    pub(crate) last_backlog_row: BatchRowId,
     /// Whether the backlog consists of the restored values.
     is_restoring: bool,
     needs_saving: bool,
@@ -113,7 +110,7 @@ impl OvertakingValues {
     }
 
     /// Compares the recent batches again, until at most `max_bytes` of them are left.
-    fn compare_recent_batches(&mut self, max_bytes: usize) {
+    pub(crate) fn compare_recent_batches(&mut self, max_bytes: usize) {
         while self.recent_bytes > max_bytes
             && let Some((row, batch)) = self.recent_batches.pop_front()
         {
@@ -167,7 +164,7 @@ impl OvertakingValues {
         self.points.values().any(|value| value.is_overwritten)
     }
 
-    fn batches_to_restore(&self) -> Vec<ReplayCopy> {
+    pub(crate) fn batches_to_restore(&self) -> Vec<ReplayCopy> {
         let mut values: Vec<_> = self.points.values().filter(|value| value.is_overwritten).collect();
         values.sort_by_key(|value| (&value.hops, value.row, &value.line));
 
@@ -184,11 +181,11 @@ impl OvertakingValues {
         copies
     }
 
-    fn forget_points(&mut self) {
+    pub(crate) fn forget_points(&mut self) {
         *self = Self { needs_saving: !self.points.is_empty(), ..Self::default() };
     }
 
-    fn mark_as_restored(&mut self) {
+    pub(crate) fn mark_as_restored(&mut self) {
         for value in self.points.values_mut() {
             value.is_overwritten = false;
         }
@@ -235,60 +232,6 @@ fn file_path(dir: &Path, link: LinkRowId) -> PathBuf {
 }
 
 impl Spool {
-    /// Sends the overwritten values of each link that has caught up. Call this about once per second.
-    pub(crate) fn restore_newest_values(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        // Only a running agent sends batches.
-        if self.config.is_from_spool_file {
-            return Ok(());
-        }
-
-        for link in (0..self.links.len()).map(LinkIndex) {
-            self.restore_if_caught_up(link, now)?;
-        }
-        self.save_overtaking_values();
-        Ok(())
-    }
-
-    fn restore_if_caught_up(&mut self, link: LinkIndex, now: WallTime) -> Result<(), SpoolError> {
-        let leases = Arc::clone(&self.links[link].leases);
-
-        // A batch that has yet to be sent may have an even newer value.
-        let mut values = leases.overtaking_values.lock();
-        if values.backlog_until.is_none() || leases.has_backlog() || leases.has_unsent(Lane::Fresh) {
-            return Ok(());
-        }
-
-        // Competing consumers could otherwise write the older value last.
-        let last_backlog_row = values.last_backlog_row;
-        if !self.has_delivered(self.links[link].id, BatchRowId::MIN, last_backlog_row)? {
-            return Ok(());
-        }
-
-        values.compare_recent_batches(0);
-        let copies = values.batches_to_restore();
-        if copies.is_empty() {
-            values.forget_points();
-            return Ok(());
-        }
-
-        // The sources must not wait for the disk.
-        drop(values);
-        if !matches!(self.make_space(SpoolWritePurpose::Replay, now)?, SpaceGrant::Now) {
-            return Ok(());
-        }
-
-        // The copies are a backlog themselves, so the points stay until those are sent too.
-        let mut sequence = ReplaySeqAllocator::with_random_epoch(&self.db)?;
-        self.transact(|transaction| {
-            for copy in &copies {
-                transaction.append_replay_copy(link, copy, last_backlog_row, &mut sequence, now)?;
-            }
-            Ok(())
-        })?;
-        leases.overtaking_values.lock().mark_as_restored();
-        Ok(())
-    }
-
     /// Errors are ignored, because the files matter only if a link restarts before the end of its catch-up.
     pub(crate) fn save_overtaking_values(&self) {
         for link in &self.links {

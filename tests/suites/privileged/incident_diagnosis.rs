@@ -28,7 +28,7 @@ const ALERT_RULES_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/p
 struct IncidentMesh {
     edge: PacketboatProcess,
     dmz: PacketboatProcess,
-    _hub: PacketboatProcess,
+    hub: PacketboatProcess,
     consumer: PacketboatProcess,
     prometheus: PrometheusServer,
     http: [SocketAddr; 4],
@@ -93,7 +93,7 @@ impl IncidentMesh {
         Self {
             edge,
             dmz,
-            _hub: hub,
+            hub,
             consumer,
             prometheus,
             http,
@@ -238,12 +238,20 @@ fn every_incident_is_reported_with_its_remedy_and_its_alert() {
     mesh.wait_for_diagnosis(
         "broker full",
         HUB,
-        ["link mq: stalled for", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
+        ["link mq: stalled", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
     );
+
+    // During an alarm, RabbitMQ processes only the first write on a new connection. The link is "stalled and falling
+    // behind" if that write requested a receipt, and only "stalled" if it was a heartbeat.
+    let reconnects = || mesh.hub.status()["links"][0]["reconnects"].as_u64().unwrap();
+    let earlier_reconnects = reconnects();
+    poll_until(DIAGNOSIS_TIMEOUT, "a new connection", || {
+        ok_if(reconnects() > earlier_reconnects, mesh.status(HUB))
+    });
     mesh.wait_for_diagnosis(
         "broker full, after a new connection",
         HUB,
-        ["link mq: stalled and falling behind", "memory or disk alarm", "PacketboatLinkStalled"],
+        ["link mq: stalled", "rabbitmq-diagnostics alarms", "PacketboatLinkStalled"],
     );
     mesh.wait_for_diagnosis(
         "wrong passcode",

@@ -106,6 +106,36 @@ def reference(lines):
     return text
 
 
+def inputs(lines):
+    """Formats the results of `tests/bench inputs`. The figures of a baseline follow those of Packetboat in parentheses."""
+    results = {(result["row"], result["program"]): result for result in lines[1:]}
+
+    def cell(row, figure):
+        value = results[row, "Packetboat"].get(figure)
+        baseline = results.get((row, "baseline"), {}).get(figure)
+        text = f"{value:.2f}" if value and figure == "ratio" else short(value)
+        return text if baseline is None else f"{text} ({short(baseline)})"
+
+    traffic = []
+    commands = []
+    for (row, program), result in results.items():
+        if program == "Packetboat" and "ms" in result:
+            commands.append([row, cell(row, "ms")])
+        elif program == "Packetboat":
+            vmagent_cpu = results.get((row, "vmagent"), {}).get("cpu")
+            costs = [cell(row, figure) for figure in ("ratio", "written", "response_ms", "memory")]
+            traffic.append([result["title"], f"{result['rate']:,}", cell(row, "cpu"), vmagent_cpu, *costs])
+
+    runs = lines[0]["runs"]
+    text = f"The results are medians of {runs} runs. " if runs > 1 else ""
+    text += f"Each row was measured for {lines[0]['seconds']} s.\n\n"
+    head = ["traffic", "metrics per second", "CPU seconds per million", "vmagent", "ratio"]
+    text += table("", [*head, "disk writes, bytes per metric", "acknowledgement, ms", "peak memory, MiB"], traffic)
+    if fsync := results.get(("fsync", "fsync")):
+        text += f"A bare write and fsync took {short(fsync['cpu'])} µs of CPU time, and wrote {short(fsync['written'])} bytes.\n\n"
+    return text + table("", ["command", "ms"], commands)
+
+
 def bad_link(lines):
     """Formats the results of `tests/bench bad-link`. Each cell has one value per seed, followed by vmagent's."""
     columns = {

@@ -47,6 +47,7 @@ def only(names: list[str]) -> str:
 
 STEPS = {
     "reference": Step("reference --runs 3 --seconds 60 --backlog 400000", figures.reference),
+    "inputs": Step("inputs --runs 3", figures.inputs),
     "bad-link": Step("bad-link --seconds 600", figures.bad_link),
     "shovel": Step("shovel --runs 3"),
     "everyday": Step("everyday --only 200 --only 1000 --only 2000 --seconds 600", figures.everyday),

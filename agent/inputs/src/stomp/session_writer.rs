@@ -46,7 +46,7 @@ pub(super) struct QueuedSessionWrite {
 /// The reason the writer stopped.
 #[derive(Debug)]
 pub(super) enum SessionWriterStopReason {
-    /// All commands were executed. The client's lines are on disk even if it has disconnected.
+    /// All commands were executed. The client's lines are committed even if it has disconnected.
     Done,
     /// A commit failed, and the client was sent an ERROR.
     CommitFailed(CommitError),
@@ -156,7 +156,7 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
     /// Executes a command. `None` means that the reading side has closed the channel.
     fn on_command(&mut self, queued_command: Option<Box<QueuedSessionWrite>>) {
         let Some(queued_command) = queued_command else {
-            self.start_closing();
+            self.close_without_frames();
             return;
         };
 
@@ -182,8 +182,11 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
             SessionWriteCommand::AfterCommit(commit, receipts) => {
                 self.queue_until_commit(commit, receipts, permit)
             }
+            SessionWriteCommand::Close(frames) if frames.is_empty() => self.close_without_frames(),
             SessionWriteCommand::Close(frames) => {
-                self.start_closing();
+                // The last frames are a RECEIPT or an ERROR, which must follow the commit of all earlier lines.
+                self.is_closing = true;
+                self.expedite_last_commit();
                 let receipts = ReceiptFrames { frames, first_id: None, first_rejected_lines: 0 };
                 self.awaiting_commit.push_back(FramesAwaitingCommit {
                     commit: CommitWaiter::default(),
@@ -231,11 +234,14 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
         }
     }
 
-    /// Stops accepting commands and expedites the last commit, because the client, a shutdown or a drain is waiting for
-    /// the session to close.
-    fn start_closing(&mut self) {
+    /// Stops accepting commands. Lines without a receipt wait for the next group commit, but the session does not: a
+    /// script that connects for each metric would otherwise cause one fsync per metric.
+    fn close_without_frames(&mut self) {
         self.is_closing = true;
-        self.expedite_last_commit();
+
+        // A commit that has already failed stays, so that the session ends with its error.
+        self.awaiting_commit
+            .pop_back_if(|last| last.receipts.frames.is_empty() && last.commit.abandon().is_ok());
     }
 
     /// Handles the result of the oldest pending commit by writing its receipts or an ERROR.

@@ -1,6 +1,7 @@
 //! Reports to senders whether the spool has committed their lines.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -13,6 +14,8 @@ pub struct SharedCommitResult {
     result: SetOnce<Result<(), CommitError>>,
     /// Set once a sender is waiting for the result. Until then the lines wait for a group commit.
     awaited: SetOnce<()>,
+    /// Set once a STOMP client with lines in this commit has left, so that it will not learn of a failure.
+    is_abandoned: AtomicBool,
     /// The chains of the sessions that have lines in this commit.
     chains: Mutex<Vec<SessionCommitChain>>,
     expedite_callback: Mutex<Option<ExpediteCommitCallback>>,
@@ -73,6 +76,15 @@ impl SharedCommitResult {
         if let Some(ExpediteCommitCallback(callback)) = self.expedite_callback.lock().take() {
             callback();
         }
+    }
+
+    /// Signals that a STOMP client has left without waiting for the result. A failure then counts as a loss.
+    pub fn abandon(&self) {
+        self.is_abandoned.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
     }
 
     /// Calls `callback` if a sender starts to wait between now and the result.

@@ -537,10 +537,13 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
     }
 
     // The inputs of copies are unknown, so all copies count as lost.
-    let unawaited_lines: u32 = FIRE_AND_FORGET_INPUTS
+    let mut unawaited_lines: u32 = FIRE_AND_FORGET_INPUTS
         .iter()
         .map(|&input| batch.lines_by_input[input as usize])
         .sum();
+    if write.commit_status().is_abandoned() {
+        unawaited_lines += batch.lines_by_input[InputKind::Stomp as usize];
+    }
     unawaited_lines + batch.lines - batch.original_lines
 }
 

@@ -92,6 +92,41 @@ async fn after_a_failed_commit_the_spool_accepts_no_later_batch_of_that_session(
     .await;
 }
 
+/// Another STOMP client is waiting for the same commit. It would resend its lines, but the client that has left cannot.
+#[tokio::test]
+async fn a_failed_commit_is_a_loss_if_a_stomp_client_has_abandoned_it() {
+    for is_abandoned in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
+        forbid_file_growth(&spool);
+
+        with_spool_thread(spool, async |handle| {
+            let mut batch = raw_batch(&incompressible_lines(1));
+            let lines = batch.lines;
+            batch.count_lines_for_input(lines, line::InputKind::Stomp, &mut 0);
+            let mut request = crate::SpoolWriteRequest::from(batch.seal(0));
+            request.trigger = crate::CommitTrigger::Urgent;
+
+            let commit = Arc::<SharedCommitResult>::default();
+            commit.expedite();
+            if is_abandoned {
+                commit.abandon();
+            }
+            handle.append(request, Arc::clone(&commit), handle.acquire_write_permit().await);
+            assert_eq!(commit.wait_for_result().await, Err(CommitError::Full));
+
+            allow_file_growth(&handle).await;
+            let report = handle.run_on_thread(|spool| spool.report().unwrap()).await.unwrap();
+            let lost_lines = report
+                .dropped
+                .get(&DropReason::SpoolFull)
+                .map_or(0, |dropped| dropped.lines);
+            assert_eq!(lost_lines, if is_abandoned { lines.into() } else { 0 });
+        })
+        .await;
+    }
+}
+
 /// Fills the loss list so that no further entry fits.
 fn fill_loss_list(spool: &Spool) {
     let sql = "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)

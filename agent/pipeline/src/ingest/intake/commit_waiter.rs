@@ -54,6 +54,15 @@ impl CommitWaiter {
         }
     }
 
+    /// Leaves the lines to the next group commit, because their sender has left. Returns the error of a commit that has
+    /// already failed. The spool counts the lines of a later failure as lost.
+    pub fn abandon(&self) -> Result<(), CommitError> {
+        for commit in &self.commits {
+            commit.abandon();
+        }
+        self.failure().map_or(Ok(()), Err)
+    }
+
     /// Waits like [`Self::expedite_and_wait`], but does not request an early commit. Cancel-safe.
     pub async fn wait_for_result(&self) -> Result<(), CommitError> {
         for commit in &self.commits {

@@ -53,6 +53,12 @@ impl RawBatch {
         self.lines_by_input[input as usize] += lines - copy_count;
     }
 
+    /// Whether it has lines from `inputs`, and no others apart from copies.
+    pub fn has_only_lines_from(&self, inputs: &[InputKind]) -> bool {
+        let lines: u32 = inputs.iter().map(|&input| self.lines_by_input[input as usize]).sum();
+        lines > 0 && lines + self.copied_lines == self.lines
+    }
+
     /// Creates a batch from a chunk of a remote write request. A chunk without samples uses its acceptance time as its
     /// timestamp.
     pub fn from_chunk(chunk: RemoteWriteChunk, accepted_at: TimeRange) -> Self {

@@ -4,6 +4,7 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 
 use forwarder::Clock;
+use line::InputKind;
 use parking_lot::Mutex;
 use spool::{
     CommitTrigger, NewDeadLetter, OpenBatchTiming, RawBatch, SessionCommitChain, SharedCommitResult,
@@ -16,6 +17,10 @@ use tokio_util::sync::CancellationToken;
 use super::{Intake, IntakeRoutes};
 use crate::ingest::aggregation::CollectedPoints;
 use crate::ingest::open_batch::{OpenBatch, UnbatchedLines};
+
+/// The inputs that have no way to request a receipt, other than closing the connection.
+const PLAINTEXT_INPUTS: [InputKind; 4] =
+    [InputKind::Graphite, InputKind::Pickle, InputKind::Unix, InputKind::Udp];
 
 /// The open batch for one link set, shared by all connections.
 pub(super) struct SharedOpenBatch {
@@ -220,8 +225,11 @@ impl Intake {
         shared_batch: &SharedOpenBatch,
         trigger: CommitTrigger,
     ) -> SpoolWriteRequest {
+        // A plaintext client that has closed its connection may be waiting for the commit, but usually it has left. Its
+        // lines therefore get an early commit, and no early send.
+        let is_plaintext = batch.has_only_lines_from(&PLAINTEXT_INPUTS);
         let mut sealed = batch.seal(shared_batch.link_set);
-        sealed.is_unawaited = trigger == CommitTrigger::FlushInterval;
+        sealed.is_unawaited = trigger == CommitTrigger::FlushInterval || is_plaintext;
 
         let mut request = SpoolWriteRequest::from(vec![sealed]);
         request.trigger = trigger;

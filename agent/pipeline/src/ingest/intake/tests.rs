@@ -370,6 +370,42 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn scripts_that_do_not_wait_share_their_commits() {
+    let commits = run_and_count_commits("a", None, async |intake, _| {
+        for _ in 0..100 {
+            assert_eq!(send_line(intake, 'a').await.abandon(), Ok(()));
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    assert!((3..=4).contains(&commits), "{commits} commits in a second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closed_plaintext_connection_gets_an_early_commit_but_no_early_send() {
+    for (input, is_unawaited) in
+        [(InputKind::Graphite, true), (InputKind::Unix, true), (InputKind::Stomp, false)]
+    {
+        run_and_count_commits("a", None, async |intake, spool| {
+            let mut lines = ValidatedLines::default();
+            line::validate_lines(b"a.load 1 1700000001\n", 0, &mut lines);
+            let from = LineSenderIdentity { input, peer: "script".into() };
+            let mut source = SpoolSource::new(spool.clone(), LinkIndex::FIRST, forwarder::Lane::Fresh);
+
+            let start = Instant::now();
+            let pending = intake
+                .accept_with_backpressure(&from, DEFAULT_QUEUE, &mut lines)
+                .await;
+            let (result, lease) = tokio::join!(pending.expedite_and_wait(), source.lease());
+
+            assert_eq!((result, start.elapsed()), (Ok(()), Duration::ZERO));
+            assert_eq!(lease.unwrap().batch().origin.as_ref().unwrap().is_unawaited, is_unawaited);
+        })
+        .await;
+    }
+}
+
 /// Accepts a batch of `lines` lines with sequence number `seq` from a site.
 async fn accept_site_batch(intake: &Intake, seq: u64, lines: u32, is_unawaited: bool) -> CommitWaiter {
     let peer =

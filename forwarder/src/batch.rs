@@ -356,6 +356,17 @@ impl Batch {
         self.append_content_with(ZstdFrameTrust::Verified, out)
     }
 
+    /// The decoded content of all parts. A single part that is already decoded is not copied.
+    pub(crate) fn content(&self) -> Result<Bytes, BatchDecodeError> {
+        if let [part] = self.parts.as_slice() {
+            return part.decode_content(self.encoding);
+        }
+
+        let mut content = Vec::new();
+        self.append_content(&mut content)?;
+        Ok(content.into())
+    }
+
     /// Like [`Self::append_content`], but `trust` decides whether zstd checksums are verified.
     pub(crate) fn append_content_with(
         &self,
@@ -380,10 +391,8 @@ impl Batch {
             return Ok(LineConversionOmissions::default());
         }
 
-        let mut chunk = Vec::new();
-        self.append_content(&mut chunk)?;
-        let (lines, omissions) = remote_write::chunk_to_lines(&chunk)?;
-        out.extend(lines);
+        let (lines, omissions) = remote_write::chunk_to_lines(&self.content()?)?;
+        out.extend_from_slice(&lines);
         Ok(omissions)
     }
 

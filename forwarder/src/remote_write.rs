@@ -10,6 +10,7 @@
 mod chunker;
 mod encoder;
 mod histogram;
+mod labels;
 pub(crate) mod lines;
 mod message;
 mod partition;
@@ -22,15 +23,17 @@ pub(crate) mod tests;
 mod verbatim;
 
 use std::ops::AddAssign;
+use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hyper::header::HeaderValue;
+use memchr::memmem::Finder;
 use prost::Message as _;
 
 pub use self::chunker::{RemoteWriteChunk, RemoteWriteChunker};
 pub(crate) use self::encoder::{RemoteWriteEncoder, snappy_compress};
-pub use self::lines::labels_from_series_name;
+pub use self::labels::{TextLabel, labels_from_series_name};
 pub use self::message::{RemoteWriteItem, RemoteWriteParser};
 pub(crate) use self::partition::partition_by_name;
 pub use self::protobuf::MalformedProtobufError;
@@ -50,6 +53,9 @@ pub const TARGET_INFO: &str = "target_info";
 /// The maximum total size of the entries from one message. Entries repeat their series labels and expand symbols, so a
 /// small message could otherwise grow to many gigabytes.
 const MAX_EXPANDED_MESSAGE_BYTES: usize = 128 << 20;
+
+/// The size of an entry with a few short labels.
+const TYPICAL_ENTRY_BYTES: usize = 100;
 
 /// The version of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,12 +111,14 @@ impl RemoteWriteSenderInfo {
 
     /// Whether `entry` is a `target_info` sample that an agent generated for this sender.
     pub(crate) fn is_generated_target_info(&self, entry: &[u8]) -> bool {
+        static NAME_FINDER: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(TARGET_INFO));
+
         if !self.is_otlp() {
             return false;
         }
 
         // Searching for the name is cheaper than parsing the entry.
-        if memchr::memmem::find(entry, TARGET_INFO.as_bytes()).is_none() {
+        if NAME_FINDER.find(entry).is_none() {
             return false;
         }
 
@@ -246,7 +254,7 @@ impl<'a> RemoteWriteEntry<'a> {
 /// The entries of the `message` of a chunk.
 pub(crate) fn parse_entries(message: &[u8]) -> Result<Vec<RemoteWriteEntry<'_>>, MalformedProtobufError> {
     let mut fields = ProtobufReader(message);
-    let mut entries = Vec::new();
+    let mut entries = Vec::with_capacity(message.len() / TYPICAL_ENTRY_BYTES);
     loop {
         let input = fields.0;
         let Some((number, value)) = fields.next()? else {
@@ -305,11 +313,12 @@ fn convert_chunk(
 ) -> Result<(Vec<u8>, LineConversionOmissions), MalformedProtobufError> {
     let (_, message) = RemoteWriteSenderInfo::split_from_chunk(chunk)?;
 
-    let mut text = String::new();
+    let mut text = String::with_capacity(message.len());
+    let mut name = String::new();
     let mut omitted = LineConversionOmissions::default();
     for entry in parse_entries(message)? {
         let item = RemoteWriteItem::from_entry(entry.bytes)?;
-        omitted += lines::write_item_as_lines(&item, summarizes_histograms, &mut text)?;
+        omitted += lines::write_item_as_lines(&item, summarizes_histograms, &mut name, &mut text)?;
     }
     Ok((text.into_bytes(), omitted))
 }
@@ -320,7 +329,7 @@ pub(crate) fn chunk_from_lines(
     lines: &[u8],
 ) -> Result<Vec<u8>, MalformedProtobufError> {
     let mut chunk = sender.chunk_prefix();
-    lines::encode_lines_as_entries(lines, &[], &mut chunk)?;
+    lines::encode_lines_as_entries(lines, &[], &mut chunk, |_| ())?;
     Ok(chunk)
 }
 

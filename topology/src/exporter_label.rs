@@ -5,6 +5,7 @@
 //! the second is for Graphite. Graphite receivers keep the last of two tags with the same name, so Graphite gets the
 //! correct name even from nodes that do not support this encoding and forward the line unchanged.
 
+mod charset;
 mod edits;
 pub mod sample;
 mod view;
@@ -12,10 +13,10 @@ mod view;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::iter;
-use std::ops::RangeInclusive;
 
 use percent_encoding::percent_decode_str;
 
+pub use self::charset::Charset;
 pub use self::edits::TagEdits;
 pub(crate) use self::view::{NameWithInternalTags, SeriesNameSpelling};
 use crate::text::is_invisible;
@@ -27,10 +28,15 @@ const ENCODED_LABEL_MARKER: char = '|';
 /// Appends the tag for a label. With `keep_original`, also appends the original label if it differs from the tag.
 pub fn write_tag(tag: &str, (label, value): (&str, &str), keep_original: bool, line: &mut String) {
     let tag_value = sanitize_tag_value(value);
-    if keep_original && (tag != label || tag_value != value) {
+    let is_value_changed = matches!(tag_value, Cow::Owned(_));
+    if keep_original && (is_value_changed || tag != label) {
         write_encoded_label(tag, label, value, line);
     }
-    line.extend([";", tag, "=", &tag_value]);
+
+    line.push(';');
+    line.push_str(tag);
+    line.push('=');
+    line.push_str(&tag_value);
 }
 
 /// Prefixes a label with `exported_` until its name is unique, as Prometheus does.
@@ -42,24 +48,18 @@ pub fn add_exported_prefix(label: &str, is_taken: impl Fn(&str) -> bool) -> Stri
     name
 }
 
-/// Sanitizes a tag value. Graphite splits names at `;` and whitespace, and a value must not start with `~`.
+/// Sanitizes a tag value. Graphite splits names at `;` and whitespace, and a value must not start with `~`. The
+/// result is borrowed unless it differs.
 fn sanitize_tag_value(value: &str) -> Cow<'_, str> {
     let is_forbidden = |char: char| matches!(char, ';' | ' ') || is_invisible(char);
     if let Some(rest) = value.strip_prefix('~') {
         return format!("_{rest}").replace(is_forbidden, "_").into();
     }
 
-    if is_safe_ascii(value) || !value.contains(is_forbidden) {
+    if Charset::TagValue.covers(value.as_bytes()) || !value.contains(is_forbidden) {
         return value.into();
     }
     value.replace(is_forbidden, "_").into()
-}
-
-/// Whether `value` contains only visible ASCII that needs no escaping. Branch-free, so that it vectorizes.
-fn is_safe_ascii(value: &str) -> bool {
-    value
-        .bytes()
-        .fold(true, |all, byte| all & byte.is_ascii_graphic() & (byte != b';') & (byte != b'%'))
 }
 
 /// Appends an encoded label to a tagged name. The caller must append the Graphite `tag` next.
@@ -67,7 +67,7 @@ fn write_encoded_label(tag: &str, label: &str, value: &str, name: &mut String) {
     // Writing into a String cannot fail.
     _ = write!(name, ";{tag}={ENCODED_LABEL_MARKER}{label}=");
 
-    if is_safe_ascii(value) {
+    if Charset::TagValue.covers(value.as_bytes()) {
         name.push_str(value);
     } else {
         write_percent_encoded(value, |char| matches!(char, ';' | '%' | ' ') || is_invisible(char), name);
@@ -88,8 +88,36 @@ fn write_percent_encoded(text: &str, needs_escape: impl Fn(char) -> bool, out: &
 }
 
 /// Whether `tag` indicates that the metric and label names are percent-encoded and must be delivered unchanged.
-pub fn is_verbatim_marker_tag(tag: &str) -> bool {
+#[inline]
+fn is_verbatim_marker_tag(tag: &str) -> bool {
     tag == sample::VERBATIM_TAG
+}
+
+/// Whether the tagged `name` has the tag that marks its metric and label names as percent-encoded.
+#[inline]
+pub fn is_verbatim_name(name: &str) -> bool {
+    // The marker has a `%`, which most names do not.
+    memchr::memchr(b'%', name.as_bytes()).is_some() && split_tags(name).1.any(is_verbatim_marker_tag)
+}
+
+/// Splits a tagged `name` into its path and its tags. This is several times as fast as `str::split`.
+#[inline]
+pub fn split_tags(name: &str) -> (&str, impl Iterator<Item = &str>) {
+    let mut start = 0;
+    let ends = memchr::memchr_iter(b';', name.as_bytes()).chain([name.len()]);
+    let mut parts = ends.map(move |end| {
+        let part = &name[start..end];
+        start = end + 1;
+        part
+    });
+    (parts.next().unwrap_or_default(), parts)
+}
+
+/// Splits `tag=value`. Tag names are short, so a plain loop beats `str::split_once`.
+#[inline]
+fn split_name_and_value(tag: &str) -> Option<(&str, &str)> {
+    let equals = tag.bytes().position(|byte| byte == b'=')?;
+    Some((&tag[..equals], &tag[equals + 1..]))
 }
 
 /// One tag of a stored name.
@@ -117,6 +145,7 @@ impl<'a> TagWithOriginalLabel<'a> {
     }
 
     /// The original label and its value. `None` for a tag without `=`.
+    #[inline]
     fn original_label(self) -> Option<(&'a str, Cow<'a, str>)> {
         if let Some(original) = self.original
             && let Some((label, value)) = parse_encoded_label(original, Some(&self.text))
@@ -124,7 +153,7 @@ impl<'a> TagWithOriginalLabel<'a> {
             return Some((label, percent_decode(value)));
         }
 
-        let (label, value) = self.text.split_once('=')?;
+        let (label, value) = split_name_and_value(self.text)?;
         Some((label, value.into()))
     }
 
@@ -162,18 +191,19 @@ pub fn to_graphite_name(name: &[u8]) -> Cow<'_, [u8]> {
 
 /// Writes a tagged name in the form that is sent to Graphite.
 pub fn write_graphite_name(name: &str, out: &mut Vec<u8>) {
-    let mut parts = name.split(';').peekable();
-    let path = parts.next().unwrap_or_default();
+    let (path, tags) = split_tags(name);
+    let mut tags = tags.peekable();
     out.extend_from_slice(path.as_bytes());
 
-    while let Some(tag) = parts.next() {
-        let is_internal = parse_encoded_label(tag, parts.peek()).is_some() || is_verbatim_marker_tag(tag);
+    while let Some(tag) = tags.next() {
+        let is_internal = parse_encoded_label(tag, tags.peek()).is_some() || is_verbatim_marker_tag(tag);
         if is_internal {
             continue;
         }
 
         out.push(b';');
-        if tag.split('=').next().is_some_and(resembles_metric_name_label) {
+        let (tag_name, _) = split_name_and_value(tag).unwrap_or((tag, ""));
+        if resembles_metric_name_label(tag_name) {
             out.push(b'_');
         }
         out.extend_from_slice(tag.as_bytes());
@@ -190,25 +220,21 @@ pub fn omit_original_labels(name: &str) -> String {
 
 /// Whether VictoriaMetrics could treat a label or tag called `name` as the metric name. It uses `__name__`, and can be
 /// configured to replace other special characters with `_`.
+#[inline]
 pub fn resembles_metric_name_label(name: &str) -> bool {
-    // The word `name` and four characters of one to four bytes each.
-    const POSSIBLE_LENGTHS: RangeInclusive<usize> = 8..=20;
-
-    if !POSSIBLE_LENGTHS.contains(&name.len()) {
-        return false;
+    fn strip_two_special_chars(text: &str) -> Option<&str> {
+        let is_special = |char: char| !char.is_ascii_alphanumeric();
+        text.strip_prefix(is_special)?.strip_prefix(is_special)
     }
-    let Some((prefix, suffix)) = name.split_once("name") else {
-        return false;
-    };
 
-    let is_two_special_chars =
-        |text: &str| text.chars().count() == 2 && !text.contains(|char: char| char.is_ascii_alphanumeric());
-    is_two_special_chars(prefix) && is_two_special_chars(suffix)
+    let suffix = strip_two_special_chars(name).and_then(|rest| rest.strip_prefix("name"));
+    suffix.and_then(strip_two_special_chars) == Some("")
 }
 
 /// The label encoded in `tag`, if `next_tag` is the matching Graphite tag.
+#[inline]
 fn parse_encoded_label<'a>(tag: &'a str, next_tag: Option<&&str>) -> Option<(&'a str, &'a str)> {
-    let (name, value) = tag.split_once('=')?;
+    let (name, value) = split_name_and_value(tag)?;
     let label = value.strip_prefix(ENCODED_LABEL_MARKER)?.split_once('=')?;
 
     let has_same_name = next_tag?.strip_prefix(name)?.starts_with('=');

@@ -1,13 +1,15 @@
 //! Encodes entries as a remote write message for a database.
 
-use std::collections::HashSet;
-
 use bytes::Bytes;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 
-use super::lines::sanitize_labels_if_needed;
-use super::protobuf::{put_bytes_field, put_message_field, put_nonzero_varint_field, put_wide_varint_field};
+use super::labels::sanitize_labels_if_needed;
+use super::protobuf::{
+    ProtobufReader, ProtobufValue, put_bytes_field, put_message_field, put_nonzero_varint_field,
+    put_wide_varint_field,
+};
 use super::schema::{self, narrow_field_number};
+use super::series::{SeriesMetadata, parse_label};
 use super::{
     MalformedProtobufError, NAME_LABEL, RemoteWriteItem, RemoteWriteSample, RemoteWriteSenderInfo,
     RemoteWriteSeries, RemoteWriteVersion,
@@ -19,8 +21,8 @@ const OVERSIZED_LABEL_BYTES: usize = 17_000;
 /// A message that is being written.
 pub(crate) struct RemoteWriteEncoder {
     version: RemoteWriteVersion,
-    /// Whether entries can be copied into the message unchanged.
-    copies_entries: bool,
+    /// Whether entries may have the fields that only version 2 has.
+    is_sender_version_2: bool,
     has_plain_names: bool,
     /// Whether each sample repeats the start timestamp of its series. Prometheus reads it from the series up to 3.7,
     /// and from the sample since 3.8. Samples from remote write senders stay as they were sent.
@@ -44,13 +46,13 @@ impl RemoteWriteEncoder {
     ) -> Self {
         let mut writer = Self {
             version,
-            copies_entries: version == RemoteWriteVersion::V1 && !sender.is_version_2 && !has_plain_names,
+            is_sender_version_2: sender.is_version_2,
             has_plain_names,
             repeats_start_timestamps: sender.is_otlp(),
             sample_buffer: Vec::new(),
             series_fields: Vec::new(),
             symbols: HashMap::default(),
-            written_families: HashSet::new(),
+            written_families: HashSet::default(),
             other_fields: Vec::new(),
         };
 
@@ -61,28 +63,23 @@ impl RemoteWriteEncoder {
         writer
     }
 
-    pub(crate) fn add_entry(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
-        if self.copies_entries {
-            self.series_fields.extend_from_slice(entry);
-            return Ok(());
-        }
+    /// Reserves space for entries of this total size.
+    pub(crate) fn reserve(&mut self, entry_bytes: usize) {
+        self.series_fields.reserve(entry_bytes);
+    }
 
-        match RemoteWriteItem::from_entry(entry)? {
-            RemoteWriteItem::Series(series) => {
-                if self.has_plain_names
-                    && let Some(labels) = sanitize_labels_if_needed(&series.labels)
-                {
-                    self.add_series(series.with_labels(&labels));
-                } else {
-                    self.add_series(series);
-                }
-            }
-            RemoteWriteItem::FamilyMetadata { .. } if self.version == RemoteWriteVersion::V1 => {
-                self.other_fields.extend_from_slice(entry)
-            }
-            RemoteWriteItem::FamilyMetadata { .. } => {}
+    pub(crate) fn add_entry(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
+        let sanitized_entry = if self.has_plain_names {
+            sanitize_entry_if_needed(entry)?
+        } else {
+            None
+        };
+        let entry = sanitized_entry.as_deref().unwrap_or(entry);
+
+        match self.version {
+            RemoteWriteVersion::V1 => self.add_v1_entry(entry),
+            RemoteWriteVersion::V2 => self.add_v2_entry(entry),
         }
-        Ok(())
     }
 
     /// Adds an entry without its exemplars and metadata.
@@ -99,39 +96,72 @@ impl RemoteWriteEncoder {
         self.add_entry(&bare_entry)
     }
 
-    fn add_series(&mut self, series: RemoteWriteSeries<'_>) {
-        match self.version {
-            RemoteWriteVersion::V1 => self.add_v1_series(series),
-            RemoteWriteVersion::V2 => self.add_v2_series(&series),
+    /// Copies an entry. Version 1 has metadata per family instead of per series, and no start timestamps.
+    fn add_v1_entry(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
+        let (number, content) = ProtobufReader(entry).next()?.ok_or(MalformedProtobufError)?;
+        if number != schema::V1_REQUEST_SERIES {
+            self.other_fields.extend_from_slice(entry);
+            return Ok(());
         }
-    }
+        if !self.is_sender_version_2 {
+            self.series_fields.extend_from_slice(entry);
+            return Ok(());
+        }
 
-    fn add_v1_series(&mut self, mut series: RemoteWriteSeries<'_>) {
-        // Version 1 has metadata per family instead of per series, and no start timestamps.
-        if let Some(metadata) = series.metadata.take() {
-            let name_label = series.labels.iter().find(|(label, _)| *label == NAME_LABEL);
-            let name = name_label.map(|&(_, name)| name).unwrap_or_default();
-
-            let is_new_family = self.written_families.insert(name.to_vec());
-            if is_new_family {
-                put_message_field(
-                    narrow_field_number(schema::V1_REQUEST_METADATA),
-                    &mut self.other_fields,
-                    |out| {
-                        put_bytes_field(narrow_field_number(schema::V1_METADATA_FAMILY_NAME), name, out);
-                        metadata.encode(&mut None, out);
-                    },
-                );
+        let series = content.bytes()?;
+        let mut fields = ProtobufReader(series);
+        let mut name = None;
+        let mut v1_bytes = 0;
+        while let Some(field) = fields.next()? {
+            match field {
+                (schema::SERIES_METADATA, ProtobufValue::Bytes(metadata)) => {
+                    self.add_family_metadata(name.unwrap_or_default(), metadata)?;
+                    continue;
+                }
+                (schema::SERIES_START_TIMESTAMP, _) => continue,
+                (schema::LABELS, ProtobufValue::Bytes(label)) if name.is_none() => {
+                    if let (NAME_LABEL, value) = parse_label(label)? {
+                        name = Some(value);
+                    }
+                }
+                _ => {}
             }
-        }
-        series.start_ms = 0;
 
-        for (point, exemplars) in series.split_into_entries() {
-            series.encode_entry(point, exemplars, None, &mut self.series_fields);
+            // The fields of version 2 come last in an entry.
+            v1_bytes = series.len() - fields.0.len();
         }
+
+        put_bytes_field(
+            narrow_field_number(schema::V1_REQUEST_SERIES),
+            &series[..v1_bytes],
+            &mut self.series_fields,
+        );
+        Ok(())
     }
 
-    fn add_v2_series(&mut self, series: &RemoteWriteSeries<'_>) {
+    /// Writes the `metadata` of a series for its family, unless the message already has that family.
+    fn add_family_metadata(&mut self, name: &[u8], metadata: &[u8]) -> Result<(), MalformedProtobufError> {
+        if self.written_families.contains(name) {
+            return Ok(());
+        }
+        let Some(metadata) = SeriesMetadata::parse(metadata, None)? else {
+            return Ok(());
+        };
+
+        self.written_families.insert(name.to_vec());
+        put_message_field(narrow_field_number(schema::V1_REQUEST_METADATA), &mut self.other_fields, |out| {
+            put_bytes_field(narrow_field_number(schema::V1_METADATA_FAMILY_NAME), name, out);
+            metadata.encode(&mut None, out);
+        });
+        Ok(())
+    }
+
+    fn add_v2_entry(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
+        // Version 2 has no metadata per family.
+        let RemoteWriteItem::Series(series) = RemoteWriteItem::from_entry(entry)? else {
+            return Ok(());
+        };
+
         let mut intern = |text: &[u8]| intern_symbol(text, &mut self.symbols, &mut self.other_fields);
         for (point, exemplars) in series.split_into_entries() {
             let point = match point {
@@ -142,6 +172,7 @@ impl RemoteWriteEncoder {
             };
             series.encode_entry(point.as_ref(), exemplars, Some(&mut intern), &mut self.series_fields);
         }
+        Ok(())
     }
 
     /// Returns the request body. Fields are in field number order, as some receivers expect.
@@ -180,6 +211,21 @@ impl RemoteWriteEncoder {
         series.encode_entry(Some(&point), &[], None, &mut message);
         snappy_compress(&message)
     }
+}
+
+/// Returns `entry` with names that every database accepts. `None` if no change is needed.
+fn sanitize_entry_if_needed(entry: &[u8]) -> Result<Option<Vec<u8>>, MalformedProtobufError> {
+    let RemoteWriteItem::Series(series) = RemoteWriteItem::from_entry(entry)? else {
+        return Ok(None);
+    };
+    let Some(labels) = sanitize_labels_if_needed(&series.labels) else {
+        return Ok(None);
+    };
+
+    let series = series.with_labels(&labels);
+    let mut sanitized_entry = Vec::with_capacity(entry.len());
+    series.encode_entry(series.points.first(), &series.exemplars, None, &mut sanitized_entry);
+    Ok(Some(sanitized_entry))
 }
 
 /// Copies `sample` to `buffer`, and adds a start timestamp.

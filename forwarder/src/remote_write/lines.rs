@@ -1,24 +1,22 @@
 //! Converts between entries and lines. [`exporter_label::sample`] describes the line format.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-
 use topology::exporter_label;
 use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
-use topology::model::{self, LabelExtractionTemplate};
+use topology::model::LabelExtractionTemplate;
 
-use super::protobuf::{put_fixed64_field, put_nonzero_varint_field};
+use super::labels::read_labels;
+use super::protobuf::{put_fixed64_field, put_message_field, put_nonzero_varint_field};
 use super::schema::{self, narrow_field_number};
+use super::series::put_label;
 use super::{
-    LabelPair, LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteItem,
-    RemoteWriteSample, RemoteWriteSeries,
+    LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteEntry, RemoteWriteEntryKind,
+    RemoteWriteItem, RemoteWriteSample, RemoteWriteSeries,
 };
 use crate::sizes::MAX_LINE_BYTES;
 
 /// The maximum length of a line after the series name.
 const MAX_SAMPLE_BYTES: usize = 56;
 const MAX_LINE_BYTES_WITH_NEWLINE: usize = MAX_LINE_BYTES + 1;
-const NAME_LABEL_STR: &str = "__name__";
 const HISTOGRAM_SUFFIXES: [&[u8]; 2] = [b"_sum", b"_count"];
 /// The NaN with which Prometheus ends a series. A native histogram has it as its sum.
 const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
@@ -37,10 +35,11 @@ pub(super) fn max_histogram_line_bytes(name_bytes: usize) -> usize {
 }
 
 /// Appends one line per float sample in `item`. With `summarizes_histograms`, a native histogram becomes two lines, for
-/// its sum and its count. Returns counts of the omitted data.
+/// its sum and its count. `name` is a scratch buffer. Returns counts of the omitted data.
 pub(super) fn write_item_as_lines(
     item: &RemoteWriteItem<'_>,
     summarizes_histograms: bool,
+    name: &mut String,
     text: &mut String,
 ) -> Result<LineConversionOmissions, MalformedProtobufError> {
     let RemoteWriteItem::Series(series) = item else {
@@ -55,10 +54,11 @@ pub(super) fn write_item_as_lines(
         omitted.metadata = 1;
     }
 
-    let name = series.tagged_name().ok_or(MalformedProtobufError)?;
+    name.clear();
+    series.write_tagged_name(name).ok_or(MalformedProtobufError)?;
     for point in &series.points {
         if let Some(bits) = point.float_bits {
-            if !try_write_line(&name, f64::from_bits(bits), point.time_ms, text) {
+            if !try_write_line(name, f64::from_bits(bits), point.time_ms, text) {
                 omitted.long_samples += 1;
             }
             continue;
@@ -109,45 +109,92 @@ fn try_write_line(name: &str, value: f64, time_ms: i64, text: &mut String) -> bo
     fits
 }
 
-/// Appends an entry for each of the stored `lines`. `templates` extract labels from dotted names.
+/// Appends an entry for each of the stored `lines`, and passes it to `on_entry`. `templates` extract labels from dotted
+/// names.
 pub(crate) fn encode_lines_as_entries(
     lines: &[u8],
     templates: &[LabelExtractionTemplate],
     entries: &mut Vec<u8>,
+    mut on_entry: impl FnMut(RemoteWriteEntry<'_>),
 ) -> Result<(), MalformedProtobufError> {
-    let mut bytes = Vec::new();
-    for line in str::from_utf8(lines).map_err(|_| MalformedProtobufError)?.lines() {
-        let (name, value, time_ms) = parse_line(line).ok_or(MalformedProtobufError)?;
+    let mut parser = StoredLineParser::new(str::from_utf8(lines).map_err(|_| MalformedProtobufError)?);
+    let mut labels = Vec::new();
+    entries.reserve(2 * lines.len());
 
-        bytes.clear();
-        // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
-        put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), value.to_bits(), &mut bytes);
-        put_nonzero_varint_field(
-            narrow_field_number(schema::SAMPLE_TIMESTAMP),
-            time_ms.cast_unsigned(),
-            &mut bytes,
-        );
-        let point = RemoteWriteSample { float_bits: Some(value.to_bits()), time_ms, bytes: &bytes };
+    while !parser.rest.is_empty() {
+        let (name, value, time_ms) = parser.parse_next().ok_or(MalformedProtobufError)?;
+        read_labels(name, templates, &mut labels);
 
-        let labels = labels_from_series_name(name, templates);
-        RemoteWriteSeries::default()
-            .with_labels(&labels)
-            .encode_entry(Some(&point), &[], None, entries);
+        let entry_start = entries.len();
+        let mut label_bytes = 0;
+        let mut content_bytes = 0;
+        put_message_field(narrow_field_number(schema::V1_REQUEST_SERIES), entries, |out| {
+            let content_start = out.len();
+            for (label, value) in &labels {
+                put_label(label.as_bytes(), value.as_bytes(), out);
+            }
+            label_bytes = out.len() - content_start;
+
+            put_float_sample(value, time_ms, out);
+            content_bytes = out.len() - content_start;
+        });
+
+        let content = &entries[entries.len() - content_bytes..];
+        on_entry(RemoteWriteEntry {
+            bytes: &entries[entry_start..],
+            labels: &content[..label_bytes],
+            kind: RemoteWriteEntryKind::Float,
+            time_ms,
+        });
     }
     Ok(())
 }
 
-/// Parses a line into series name, value, and timestamp in ms since the Unix epoch.
-fn parse_line(line: &str) -> Option<(&str, f64, i64)> {
-    let (rest, timestamp) = line.rsplit_once(' ')?;
-    let (name_text, value_text) = rest.rsplit_once(' ')?;
+#[inline]
+fn put_float_sample(value: f64, time_ms: i64, out: &mut Vec<u8>) {
+    put_message_field(narrow_field_number(schema::SERIES_SAMPLES), out, |out| {
+        // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
+        put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), value.to_bits(), out);
+        put_nonzero_varint_field(narrow_field_number(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), out);
+    });
+}
 
-    // A non-finite value is stored in a tag of the name.
-    let (name, value) = match split_non_finite_value(name_text) {
-        Some(name_and_value) => name_and_value,
-        None => (name_text, value_text.parse().ok()?),
-    };
-    Some((name, value, parse_timestamp_ms(timestamp)?))
+/// Parses the lines of a batch.
+struct StoredLineParser<'a> {
+    rest: &'a str,
+    /// The previous line's timestamp, as text and in ms. Most lines repeat it.
+    last_timestamp: Option<(&'a str, i64)>,
+}
+
+impl<'a> StoredLineParser<'a> {
+    fn new(lines: &'a str) -> Self {
+        Self { rest: lines, last_timestamp: None }
+    }
+
+    /// Returns the series name, the value, and the timestamp in ms since the Unix epoch. `None` for a malformed line.
+    fn parse_next(&mut self) -> Option<(&'a str, f64, i64)> {
+        let line_end = memchr::memchr(b'\n', self.rest.as_bytes()).unwrap_or(self.rest.len());
+        let line = self.rest[..line_end].trim_ascii_end();
+        self.rest = self.rest.get(line_end + 1..).unwrap_or_default();
+
+        let mut spaces = memchr::memrchr_iter(b' ', line.as_bytes());
+        let value_end = spaces.next()?;
+        let name_end = spaces.next()?;
+
+        let timestamp = &line[value_end + 1..];
+        let time_ms = match self.last_timestamp {
+            Some((text, time_ms)) if text == timestamp => time_ms,
+            _ => parse_timestamp_ms(timestamp)?,
+        };
+        self.last_timestamp = Some((timestamp, time_ms));
+
+        // A non-finite value is stored in a tag of the name.
+        let name = &line[..name_end];
+        match split_non_finite_value(name) {
+            Some((name, value)) => Some((name, value, time_ms)),
+            None => Some((name, line[name_end + 1..value_end].parse().ok()?, time_ms)),
+        }
+    }
 }
 
 /// Parses seconds with an optional fraction, which is padded or truncated to three digits.
@@ -160,128 +207,4 @@ fn parse_timestamp_ms(timestamp: &str) -> Option<i64> {
         ms = ms * 10 + i64::from(digit.to_digit(10)?);
     }
     Some(i64::from(seconds) * 1000 + ms)
-}
-
-/// The labels of a series, sorted by name. Graphite tags (`name;tag=value`) become labels. A tag that collides with a
-/// label from the path gets a prefix, as in Prometheus. A tag can never override the metric name.
-///
-/// Names received by remote write are preserved.
-pub fn labels_from_series_name(name: &str, templates: &[LabelExtractionTemplate]) -> Vec<(String, String)> {
-    let mut parts = name.split(';');
-    let path = parts.next().unwrap_or_default();
-    let is_verbatim = parts.clone().any(exporter_label::is_verbatim_marker_tag);
-    let path = if is_verbatim {
-        exporter_label::sample::decode_verbatim_path(path)
-    } else {
-        path.into()
-    };
-
-    let template_match = if is_verbatim {
-        None
-    } else {
-        templates.iter().find_map(|template| template.extract_series(&path))
-    };
-    let series =
-        template_match.unwrap_or_else(|| model::LabeledSeries { name: path.to_string(), labels: Vec::new() });
-    let path_labels = series
-        .labels
-        .iter()
-        .map(|&(label, value)| (label.to_owned(), value.to_owned()));
-
-    // As in Graphite, the last of two tags with the same name wins.
-    let tags: BTreeMap<_, _> = exporter_label::decode_labels(parts).collect();
-    let tag_labels = tags.into_iter().map(|(tag, value)| {
-        let label = label_name_for_tag(tag, is_verbatim);
-        let collides = series.labels.iter().any(|(path_label, _)| *path_label == label);
-        let label = if collides {
-            format!("exported_{label}")
-        } else {
-            label.into_owned()
-        };
-        (label, value.into_owned())
-    });
-
-    build_sorted_labels(series.name, path_labels.chain(tag_labels))
-}
-
-/// A verbatim tag keeps its original name, unless that is empty or could be mistaken for the metric name.
-fn label_name_for_tag(tag: &str, is_verbatim: bool) -> Cow<'_, str> {
-    if !is_verbatim {
-        return sanitize_label_name(tag.into());
-    }
-
-    let original_name = exporter_label::percent_decode(tag);
-    if original_name.is_empty() || exporter_label::resembles_metric_name_label(&original_name) {
-        return sanitize_label_name(original_name);
-    }
-    original_name
-}
-
-/// Sanitizes the names in `labels` so that every database accepts them. `None` if no change is needed.
-pub(crate) fn sanitize_labels_if_needed(labels: &[LabelPair<'_>]) -> Option<Vec<(String, String)>> {
-    let is_plain = |&(label, value): &LabelPair<'_>| match label {
-        NAME_LABEL => exporter_label::sample::is_classic_prometheus_name(value, b"_:"),
-        _ => exporter_label::sample::is_classic_prometheus_name(label, b"_"),
-    };
-    if labels.iter().all(is_plain) {
-        return None;
-    }
-
-    let (_, original_name) = labels.iter().find(|(label, _)| *label == NAME_LABEL)?;
-    let original_name = String::from_utf8_lossy(original_name);
-    let metric_name = LabelExtractionTemplate::whole_name()
-        .extract_series(&original_name)?
-        .name;
-
-    let other_labels = labels
-        .iter()
-        .filter(|(label, _)| *label != NAME_LABEL)
-        .map(|&(label, value)| {
-            let label = sanitize_label_name(String::from_utf8_lossy(label));
-            (label.into_owned(), String::from_utf8_lossy(value).into_owned())
-        });
-    Some(build_sorted_labels(metric_name, other_labels))
-}
-
-fn build_sorted_labels(
-    name: String,
-    other_labels: impl Iterator<Item = (String, String)>,
-) -> Vec<(String, String)> {
-    let mut labels: Vec<_> = other_labels.filter(|(_, value)| !value.is_empty()).collect();
-
-    // Prometheus drops a series without a name.
-    let name = if name.is_empty() { "_".to_owned() } else { name };
-    labels.push((NAME_LABEL_STR.to_owned(), name));
-
-    labels.sort_unstable();
-    // A series with a duplicate label would be rejected.
-    labels.dedup_by(|(label, _), (previous_label, _)| label == previous_label);
-    labels
-}
-
-/// Sanitizes a label name to letters, digits and `_`, with no leading digit. The result is never `__name__`.
-fn sanitize_label_name(name: Cow<'_, str>) -> Cow<'_, str> {
-    let is_forbidden = |char: char| !char.is_ascii_alphanumeric() && char != '_';
-    let name = if name.contains(is_forbidden) {
-        name.replace(is_forbidden, "_").into()
-    } else {
-        name
-    };
-
-    let is_usable = name.starts_with(|char: char| !char.is_ascii_digit()) && name != NAME_LABEL_STR;
-    if is_usable { name } else { format!("_{name}").into() }
-}
-
-impl<'a> RemoteWriteSeries<'a> {
-    /// Replaces the labels of the series. `labels` must be sorted by name.
-    #[must_use]
-    pub fn with_labels(self, labels: &'a [(String, String)]) -> Self {
-        Self {
-            labels: labels
-                .iter()
-                .map(|(name, value)| (name.as_bytes(), value.as_bytes()))
-                .collect(),
-            ..self
-        }
-    }
 }

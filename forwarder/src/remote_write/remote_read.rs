@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::lines::sanitize_labels_if_needed;
+use super::labels::sanitize_labels_if_needed;
 use super::protobuf::{ProtobufReader, put_bytes_field, put_message_field, put_nonzero_varint_field};
 use super::{MalformedProtobufError, RemoteWriteItem, RemoteWriteSample, RemoteWriteSeries};
 
@@ -54,8 +54,8 @@ impl RemoteReadQuery {
         };
         let labels = match sanitized_labels {
             Some(labels) => labels
-                .into_iter()
-                .map(|(name, value)| (name.into(), value.into()))
+                .iter()
+                .map(|(name, value)| (name.as_bytes().into(), value.as_bytes().into()))
                 .collect(),
             None => series
                 .labels

@@ -1,5 +1,6 @@
 //! Parses one series from either protocol version, and converts it to entries.
 
+use smallvec::SmallVec;
 use topology::exporter_label::sample::write_series_name;
 use topology::exporter_label::{TagEdits, resembles_metric_name_label};
 
@@ -18,7 +19,7 @@ const MAX_SERIES_ELEMENTS: usize = 1 << 18;
 /// The maximum number of exemplars per entry.
 pub(super) const MAX_EXEMPLARS_PER_ENTRY: usize = 64;
 /// Most series have at most this many labels.
-const TYPICAL_LABEL_COUNT: usize = 8;
+const TYPICAL_LABEL_COUNT: usize = 12;
 /// The approximate size of an entry without its labels and metadata texts.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The approximate size of a label without its name and value.
@@ -230,13 +231,20 @@ impl<'a> RemoteWriteSeries<'a> {
     /// Its name in line format, with one tag per label. `None` if every Prometheus version would reject the labels, or
     /// a database could mistake a label for the metric name.
     pub fn tagged_name(&self) -> Option<String> {
+        let mut name = String::with_capacity(256);
+        self.write_tagged_name(&mut name)?;
+        Some(name)
+    }
+
+    /// Appends [`Self::tagged_name`] to `out`.
+    pub(super) fn write_tagged_name(&self, out: &mut String) -> Option<()> {
         let has_duplicate_label = self.labels.windows(2).any(|pair| pair[0].0 == pair[1].0);
         if has_duplicate_label {
             return None;
         }
 
         let mut metric_name = None;
-        let mut tags = Vec::new();
+        let mut tags = SmallVec::<_, TYPICAL_LABEL_COUNT>::new();
         for &(label, value) in &self.labels {
             let value = non_empty_str(value)?;
             if label == NAME_LABEL {
@@ -251,9 +259,8 @@ impl<'a> RemoteWriteSeries<'a> {
             tags.push((label, value));
         }
 
-        let mut tagged_name = String::with_capacity(256);
-        write_series_name(metric_name?, &tags, &mut tagged_name);
-        Some(tagged_name)
+        write_series_name(metric_name?, &tags, out);
+        Some(())
     }
 
     /// The approximate size of its entries in bytes.
@@ -365,7 +372,7 @@ impl<'a> SeriesExemplar<'a> {
 
 impl<'a> SeriesMetadata<'a> {
     /// Returns `None` if the metadata is empty.
-    fn parse(
+    pub(super) fn parse(
         bytes: &'a [u8],
         symbols: RemoteWriteSymbolTable<'_, 'a>,
     ) -> Result<Option<Self>, MalformedProtobufError> {
@@ -468,7 +475,8 @@ fn parse_labels<'a>(
     Ok(collector.labels)
 }
 
-fn parse_label(bytes: &[u8]) -> Result<LabelPair<'_>, MalformedProtobufError> {
+#[inline]
+pub(super) fn parse_label(bytes: &[u8]) -> Result<LabelPair<'_>, MalformedProtobufError> {
     let mut name: &[u8] = &[];
     let mut value: &[u8] = &[];
 
@@ -488,6 +496,7 @@ fn resolve_symbol<'a>(symbols: &[&'a [u8]], index: u64) -> Result<&'a [u8], Malf
     symbols.get(index).copied().ok_or(MalformedProtobufError)
 }
 
+#[inline]
 fn non_empty_str(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| !text.is_empty())
 }
@@ -499,7 +508,7 @@ fn estimate_label_bytes(labels: &[LabelPair<'_>]) -> usize {
         .sum()
 }
 
-pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
+fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out: &mut Vec<u8>) {
     if let Some(intern) = interner {
         // Version 2 has one packed list of symbol indices.
         put_message_field(narrow_field_number(schema::LABELS), out, |out| {
@@ -512,11 +521,17 @@ pub(super) fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolIntern
     }
 
     for (name, value) in labels {
-        put_message_field(narrow_field_number(schema::LABELS), out, |out| {
-            put_bytes_field(narrow_field_number(schema::V1_LABEL_NAME), name, out);
-            put_bytes_field(narrow_field_number(schema::V1_LABEL_VALUE), value, out);
-        });
+        put_label(name, value, out);
     }
+}
+
+/// Appends a label of version 1.
+#[inline]
+pub(super) fn put_label(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    put_message_field(narrow_field_number(schema::LABELS), out, |out| {
+        put_bytes_field(narrow_field_number(schema::V1_LABEL_NAME), name, out);
+        put_bytes_field(narrow_field_number(schema::V1_LABEL_VALUE), value, out);
+    });
 }
 
 #[cfg(test)]

@@ -306,7 +306,7 @@ fn a_series_that_no_prometheus_accepts_has_no_name() {
     }
 }
 
-fn format_labels(labels: &[(String, String)]) -> String {
+fn format_labels(labels: &[TextLabel<'_>]) -> String {
     labels
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
@@ -321,6 +321,7 @@ fn tags_become_labels_and_a_dotted_name_stays() {
         ("cpu;mode=idle;host=web1:9100;a=b=c", "__name__=cpu a=b=c host=web1:9100 mode=idle"),
         ("cpu;exported_name=|name=a%20b;exported_name=a_b", "__name__=cpu name=a b"),
         ("cpu;empty=;none;a.b=1;a_b=2;1st=3;__name__=4", "_1st=3 ___name__=4 __name__=cpu a_b=1"),
+        ("cpu;b=1;a=2;b=0;Z=3;a=", "Z=3 __name__=cpu b=0"),
         ("web_hits;--name--=billing", "___name__=billing __name__=web_hits"),
         ("web_%73ecret;packetboat%verbatim=|1", "__name__=web_%73ecret"),
     ] {
@@ -336,7 +337,7 @@ fn tags_become_labels_and_a_dotted_name_stays() {
 fn a_database_that_accepts_only_plain_names_gets_them() {
     let labels: [LabelPair<'_>; 3] = [(b"--name--", b"a"), (NAME_LABEL, b"a.b c"), (b"d.e f", b"g h")];
     assert_eq!(
-        format_labels(&lines::sanitize_labels_if_needed(&labels).unwrap()),
+        format_labels(&labels::sanitize_labels_if_needed(&labels).unwrap()),
         "___name__=a __name__=a_b_c d_e_f=g h"
     );
 }
@@ -357,15 +358,27 @@ fn a_line_is_a_sample() {
 }
 
 proptest! {
+    /// The sink orders lines and remote write samples of one series by the same key.
+    #[test]
+    fn an_encoded_line_is_described_as_its_parser_would(names in prop::collection::vec("[ab;=é]{1,90}", 1..5)) {
+        let lines: String = names.iter().zip(0..).map(|(name, second)| format!("{name} 1 {}\n", second / 2)).collect();
+        let describe = |entry: RemoteWriteEntry<'_>| (entry.bytes.to_vec(), entry.labels.to_vec(), entry.kind, entry.time_ms);
+
+        let mut message = Vec::new();
+        let mut entries = Vec::new();
+        lines::encode_lines_as_entries(lines.as_bytes(), &[], &mut message, |entry| entries.push(describe(entry))).unwrap();
+        prop_assert_eq!(entries, parse_entries(&message).unwrap().into_iter().map(describe).collect::<Vec<_>>());
+    }
+
     /// Prometheus silently drops a series with invalid labels.
     #[test]
     fn every_name_has_valid_labels_and_no_tag_decides_the_name(name in "\\PC{0,30}|[a.;=_1~é]{0,30}|z;[-_é]{2}name[-_.]{2}=a") {
         let labels = labels_from_series_name(&name, &[]);
         prop_assert!(labels.windows(2).all(|pair| pair[0].0 < pair[1].0), "{:?}", labels);
-        let is_valid = |label: &str| !label.is_empty() && topology::exporter_label::sample::is_classic_prometheus_name(label.as_bytes(), b"_");
+        let is_valid = |label: &str| !label.is_empty() && topology::exporter_label::Charset::LabelName.is_classic_name(label.as_bytes());
         prop_assert!(labels.iter().all(|(label, value)| is_valid(label) && !value.is_empty()), "{:?}", labels);
         let path = name.split(';').next().filter(|path| !path.is_empty()).unwrap_or("_");
-        prop_assert!(labels.contains(&("__name__".to_owned(), path.to_owned())));
+        prop_assert!(labels.contains(&("__name__".into(), path.into())));
     }
 
     #[test]

@@ -3,8 +3,7 @@
 //! Nearly all version 1.0 series qualify: they have sorted labels with classic names, and one float sample. Parsing and
 //! re-encoding them would produce the same bytes and take several times as long.
 
-use topology::exporter_label::sample::is_classic_prometheus_name;
-use topology::exporter_label::{TagEdits, write_tag};
+use topology::exporter_label::{Charset, TagEdits, write_tag};
 
 use super::NAME_LABEL;
 use super::protobuf::{
@@ -12,7 +11,7 @@ use super::protobuf::{
     put_message_field, read_varint,
 };
 use super::schema::{self, narrow_field_number};
-use super::series::write_labels;
+use super::series::put_label;
 
 // The first byte of each field that the fast path expects.
 const SERIES_KEY: u8 = field_key(narrow_field_number(schema::V1_REQUEST_SERIES), WIRE_TYPE_BYTES);
@@ -29,22 +28,6 @@ const METADATA_UNIT_KEY: u8 = field_key(narrow_field_number(schema::V1_METADATA_
 const START_TIMESTAMP_KEY: u8 =
     field_key(narrow_field_number(schema::SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);
 
-const SAFE_IN_NAME: u8 = 1;
-const SAFE_IN_VALUE: u8 = 2;
-/// For each byte, a bitmask of the contexts in a line where it needs no escaping.
-const SAFE_CONTEXTS: [u8; 256] = {
-    let mut contexts = [0; 256];
-    let mut byte = b'!';
-    while byte <= b'~' {
-        contexts[byte as usize] = match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' => SAFE_IN_NAME | SAFE_IN_VALUE,
-            b';' | b'~' => 0,
-            _ => SAFE_IN_VALUE,
-        };
-        byte += 1;
-    }
-    contexts
-};
 /// A series up to this size is within all limits, even with the tags that rules may add.
 const MAX_VERBATIM_SERIES_BYTES: usize = 4096;
 /// Graphite reserves the tag `name`. A `name` label maps to this tag, unless another label already uses it.
@@ -128,7 +111,7 @@ impl<'a> SingleSampleRawSeries<'a> {
                     name_bytes -= escaped_tag_length(label, old_value).unwrap_or(0);
                 }
                 if !value.is_empty() {
-                    write_labels(&[(label, value)], &mut None, out);
+                    put_label(label, value, out);
                     name_bytes += label.len() + value.len() + ";=".len();
                 }
             }
@@ -149,7 +132,10 @@ impl<'a> SingleSampleRawSeries<'a> {
 #[inline]
 fn take_labels_and_measure_name(rest: &mut &[u8]) -> Option<usize> {
     let (first_label, metric_name) = take_label(rest)?;
-    if first_label != NAME_LABEL || !is_classic_metric_name(metric_name) {
+    if first_label != NAME_LABEL
+        || metric_name.is_empty()
+        || !Charset::MetricName.is_classic_name(metric_name)
+    {
         return None;
     }
 
@@ -203,7 +189,7 @@ fn take_label_if<'a>(rest: &mut &'a [u8], is_wanted: impl Fn(&[u8]) -> bool) -> 
 /// The number of bytes that a label adds to the tagged series name. `None` if its value is not UTF-8.
 #[inline]
 fn escaped_tag_length(label: &[u8], value: &[u8]) -> Option<usize> {
-    if label != b"name" && needs_no_escaping(value, SAFE_IN_VALUE) {
+    if label != b"name" && Charset::TagValue.covers(value) {
         return Some(label.len() + value.len() + ";=".len());
     }
 
@@ -276,7 +262,7 @@ fn decode_plain_sample_timestamp(sample: &[u8]) -> Option<i64> {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn take_label<'a>(rest: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let mut fields = take_long_field(LABEL_KEY, rest)?;
     let name = take_short_field(LABEL_NAME_KEY, &mut fields)?;
@@ -294,19 +280,7 @@ fn take_short_field<'a>(expected_key: u8, rest: &mut &'a [u8]) -> Option<&'a [u8
     if key == expected_key { Some(content) } else { None }
 }
 
-fn is_classic_metric_name(text: &[u8]) -> bool {
-    is_plain_lowercase_name(text) || (!text.is_empty() && is_classic_prometheus_name(text, b"_:"))
-}
-
+#[inline]
 fn is_plain_lowercase_name(text: &[u8]) -> bool {
-    matches!(text, [b'a'..=b'z', ..]) && needs_no_escaping(text, SAFE_IN_NAME)
-}
-
-/// Whether `text` needs no escaping in `context`.
-fn needs_no_escaping(text: &[u8], context: u8) -> bool {
-    let mut safe_contexts = context;
-    for &byte in text {
-        safe_contexts &= SAFE_CONTEXTS[usize::from(byte)];
-    }
-    safe_contexts != 0
+    matches!(text, [b'a'..=b'z', ..]) && Charset::LabelName.covers(text)
 }

@@ -11,42 +11,47 @@
 //! the real series never gets an incorrect value.
 
 use std::borrow::Cow;
-use std::fmt::{self, Write as _};
+use std::fmt::{self, NumBuffer, Write as _};
 use std::ops::Range;
 
-use super::{write_percent_encoded, write_tag};
+use smallvec::SmallVec;
+
+use super::{Charset, write_percent_encoded, write_tag};
 use crate::text::is_invisible;
 
 pub(super) const VERBATIM_TAG: &str = "packetboat%verbatim=|1";
 const VALUE_TAG_PREFIX: &str = ";packetboat%bits=|";
 /// The number of hex digits in an encoded value.
 const VALUE_HEX_DIGITS: usize = 16;
+/// A series with at most this many labels needs no allocation.
+const INLINE_TAGS: usize = 12;
 /// The magnitudes that are formatted without an exponent.
 const PLAIN_DECIMAL_RANGE: Range<f64> = 1e-5..1e16;
 
 /// Appends the tagged name of a series. `labels` must have unique names and exclude `__name__`.
-pub fn write_series_name(name: &str, labels: &[(&str, &str)], line: &mut String) {
-    line.push_str(&percent_encode_name(name));
+pub fn write_series_name<'a>(name: &str, labels: &[(&'a str, &str)], line: &mut String) {
+    let path = percent_encode_name(name);
+    line.push_str(&path);
 
-    let is_graphite_path = labels.is_empty() && percent_encode_name(name) == name;
-    let has_ordinary_name = is_graphite_path || is_classic_prometheus_name(name.as_bytes(), b"_:");
-    let needs_verbatim_tag = !has_ordinary_name
-        || !labels
-            .iter()
-            .all(|(label, _)| is_classic_prometheus_name(label.as_bytes(), b"_"));
-    if needs_verbatim_tag {
+    let is_graphite_path = labels.is_empty() && path == name;
+    let has_ordinary_name = is_graphite_path || Charset::MetricName.is_classic_name(name.as_bytes());
+    let has_classic_labels = labels
+        .iter()
+        .all(|(label, _)| Charset::LabelName.is_classic_name(label.as_bytes()));
+    if !has_ordinary_name || !has_classic_labels {
         line.push(';');
         line.push_str(VERBATIM_TAG);
     }
 
-    let tag_name = |label| match label {
+    let tag_name = |label: &'a str| match label {
         // Graphite reserves the tag `name`.
         "name" => {
             super::add_exported_prefix(label, |tag| labels.iter().any(|(other, _)| *other == tag)).into()
         }
+        _ if has_classic_labels => label.into(),
         _ => percent_encode_name(label),
     };
-    let mut tags: Vec<_> = labels
+    let mut tags: SmallVec<_, INLINE_TAGS> = labels
         .iter()
         .map(|&(label, value)| (tag_name(label), label, value))
         .collect();
@@ -64,14 +69,22 @@ pub fn write_series_name(name: &str, labels: &[(&str, &str)], line: &mut String)
 #[derive(Debug, Clone, Copy)]
 pub struct ShortestFloat(pub f64);
 
+impl ShortestFloat {
+    fn write_to(self, out: &mut impl fmt::Write) -> fmt::Result {
+        let Self(number) = self;
+        if number != 0.0 && !PLAIN_DECIMAL_RANGE.contains(&number.abs()) {
+            return write!(out, "{number:e}");
+        }
+
+        let mut buffer = zmij::Buffer::new();
+        let text = buffer.format_finite(number);
+        out.write_str(text.strip_suffix(".0").unwrap_or(text))
+    }
+}
+
 impl fmt::Display for ShortestFloat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(number) = *self;
-        if number == 0.0 || PLAIN_DECIMAL_RANGE.contains(&number.abs()) {
-            write!(f, "{number}")
-        } else {
-            write!(f, "{number:e}")
-        }
+        self.write_to(f)
     }
 }
 
@@ -79,17 +92,23 @@ impl fmt::Display for ShortestFloat {
 pub fn write_value_and_timestamp(value: f64, time_ms: i64, line: &mut String) {
     // Writing into a String cannot fail.
     if value.is_finite() {
-        _ = write!(line, " {}", ShortestFloat(value));
+        line.push(' ');
+        _ = ShortestFloat(value).write_to(line);
     } else {
         _ = write!(line, "{VALUE_TAG_PREFIX}{:0width$x} 0", value.to_bits(), width = VALUE_HEX_DIGITS);
     }
 
-    let seconds = time_ms.div_euclid(1000);
-    let millis = time_ms.rem_euclid(1000);
-    _ = writeln!(line, " {seconds}.{millis:03}");
+    let mut digits = NumBuffer::new();
+    line.push(' ');
+    line.push_str(time_ms.div_euclid(1000).format_into(&mut digits));
+    line.push('.');
+    // The leading 1 preserves the leading zeros of the milliseconds.
+    line.push_str(&(1000 + time_ms.rem_euclid(1000)).format_into(&mut digits)[1..]);
+    line.push('\n');
 }
 
 /// If the tagged `name` carries a non-finite value, returns the series name and that value.
+#[inline]
 pub fn split_non_finite_value(name: &str) -> Option<(&str, f64)> {
     let digits_start = name.len().checked_sub(VALUE_HEX_DIGITS)?;
     let (rest, digits) = name.split_at_checked(digits_start)?;
@@ -102,20 +121,25 @@ pub fn split_non_finite_value(name: &str) -> Option<(&str, f64)> {
     Some((series, value))
 }
 
+/// Like [`split_non_finite_value`], but returns only the series name.
+#[inline]
+pub fn strip_non_finite_tag(name: &[u8]) -> Option<&[u8]> {
+    // This rules out nearly all names without validating them as UTF-8.
+    let without_digits = &name[..name.len().checked_sub(VALUE_HEX_DIGITS)?];
+    if !without_digits.ends_with(VALUE_TAG_PREFIX.as_bytes()) {
+        return None;
+    }
+
+    let (series, _) = split_non_finite_value(str::from_utf8(name).ok()?)?;
+    Some(series.as_bytes())
+}
+
 /// Splits a tagged `name` into the series name and the tag that carries a non-finite value, if any.
 pub(super) fn split_non_finite_tag(name: &str) -> (&str, &str) {
     match split_non_finite_value(name) {
         Some((series, _)) => name.split_at(series.len()),
         None => (name, ""),
     }
-}
-
-/// Whether `name` contains only ASCII letters, digits and `extra_chars`, and does not start with a digit.
-pub fn is_classic_prometheus_name(name: &[u8], extra_chars: &[u8]) -> bool {
-    !name.first().is_some_and(u8::is_ascii_digit)
-        && name
-            .iter()
-            .all(|byte| byte.is_ascii_alphanumeric() || extra_chars.contains(byte))
 }
 
 /// Decodes a verbatim `path` into the metric name. A path with unnecessary escapes is left encoded, because they could
@@ -136,7 +160,7 @@ pub(super) fn percent_encode_name(name: &str) -> Cow<'_, str> {
     let needs_escape = |char: char| {
         !matches!(char, '_' | ':' | '.' | '-') && (!char.is_alphanumeric() || is_invisible(char))
     };
-    if is_classic_prometheus_name(name.as_bytes(), b"_") || !name.contains(needs_escape) {
+    if Charset::MetricName.covers(name.as_bytes()) || !name.contains(needs_escape) {
         return name.into();
     }
 
@@ -170,6 +194,27 @@ mod tests {
             "größe.a%20b;packetboat%verbatim=|1;a%3Db=1;exported_name=|name=n;exported_name=n;\
              packetboat%bits=|7ff0000000000002 0 1700000000.000\n"
         );
+    }
+
+    #[test]
+    fn a_float_has_an_exponent_only_if_it_is_very_large_or_small() {
+        let numbers = [0.0, -0.0, 100.0, -2.5, 1e-5, 9e-6, 9_999_999_999_999_998.0, 1e16, 1.5e300];
+        assert_eq!(
+            numbers.map(|number| ShortestFloat(number).to_string()),
+            ["0", "-0", "100", "-2.5", "0.00001", "9e-6", "9999999999999998", "1e16", "1.5e300"]
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_plain_float_is_exact_and_as_short_as_possible(significand in 1.0..10.0f64, exponent in -5..16) {
+            let number = significand * 10f64.powi(exponent);
+            proptest::prop_assume!(PLAIN_DECIMAL_RANGE.contains(&number));
+
+            let text = ShortestFloat(number).to_string();
+            proptest::prop_assert_eq!(text.parse::<f64>(), Ok(number));
+            proptest::prop_assert_eq!(text.len(), number.to_string().len());
+        }
     }
 
     #[test]

@@ -15,6 +15,18 @@ pub(crate) enum LabelTemplateSegment {
     Label(String),
 }
 
+impl LabelTemplateSegment {
+    /// Adds `segment` to `labels` if this is a label. Returns `None` if it does not match.
+    fn capture<'a>(&'a self, segment: &'a str, labels: &mut Vec<(&'a str, &'a str)>) -> Option<()> {
+        match self {
+            Self::Text(text) if text != segment => return None,
+            Self::Text(_) => {}
+            Self::Label(label) => labels.push((label, segment)),
+        }
+        Some(())
+    }
+}
+
 /// A name and labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabeledSeries<'a> {
@@ -39,30 +51,28 @@ impl LabelExtractionTemplate {
     /// Parses a dotted name. `{name}` captures one or more segments, joined by `_`, and each label captures one.
     /// Returns `None` if the name does not match.
     pub fn extract_series<'a>(&'a self, dotted_name: &'a str) -> Option<LabeledSeries<'a>> {
-        let segments: Vec<&str> = dotted_name.split('.').collect();
-        let name_start = self.before_name.len();
-        let name_end = segments.len().checked_sub(self.after_name.len())?;
-        if name_start >= name_end {
-            return None;
-        }
-
         let mut labels = Vec::new();
-        let template = self.before_name.iter().chain(&self.after_name);
-        let outer_segments = segments[..name_start].iter().chain(&segments[name_end..]);
-        for (part, &segment) in template.zip(outer_segments) {
-            match part {
-                LabelTemplateSegment::Text(text) if text == segment => {}
-                LabelTemplateSegment::Text(_) => return None,
-                LabelTemplateSegment::Label(label) => labels.push((label.as_str(), segment)),
-            }
+        let mut rest = dotted_name;
+        for part in &self.before_name {
+            let (segment, later_segments) = rest.split_once('.')?;
+            part.capture(segment, &mut labels)?;
+            rest = later_segments;
         }
 
-        let mut name = segments[name_start..name_end]
-            .join("_")
-            .replace(|char: char| !char.is_ascii_alphanumeric() && char != ':', "_");
-        if name.starts_with(|char: char| char.is_ascii_digit()) {
-            name.insert(0, '_');
+        let labels_before_name = labels.len();
+        for part in self.after_name.iter().rev() {
+            let (earlier_segments, segment) = rest.rsplit_once('.')?;
+            part.capture(segment, &mut labels)?;
+            rest = earlier_segments;
         }
+        labels[labels_before_name..].reverse();
+
+        let mut name = String::with_capacity(rest.len() + 1);
+        if rest.starts_with(|char: char| char.is_ascii_digit()) {
+            name.push('_');
+        }
+        let is_allowed = |char: char| char.is_ascii_alphanumeric() || char == ':';
+        name.extend(rest.chars().map(|char| if is_allowed(char) { char } else { '_' }));
         Some(LabeledSeries { name, labels })
     }
 }

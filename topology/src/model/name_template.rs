@@ -95,7 +95,11 @@ pub fn write_sanitized_segment(segment: &str, line: &mut String) {
         _ if char.is_ascii() => char.is_ascii_alphanumeric(),
         _ => !is_invisible(char),
     };
-    line.extend(segment.chars().map(|char| if is_safe(char) { char } else { '_' }));
+    if segment.chars().all(is_safe) {
+        line.push_str(segment);
+    } else {
+        line.extend(segment.chars().map(|char| if is_safe(char) { char } else { '_' }));
+    }
 }
 
 #[cfg(test)]

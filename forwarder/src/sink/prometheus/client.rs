@@ -127,6 +127,7 @@ impl RemoteWriteClient {
             let version = self.protocol_version();
             let used_plain_names = self.has_plain_names();
             let mut writer = RemoteWriteEncoder::new(&self.sender, version, used_plain_names);
+            writer.reserve(samples.iter().map(|sample| sample.entry.len()).sum());
             for sample in samples {
                 writer.add_entry(&sample.entry)?;
             }

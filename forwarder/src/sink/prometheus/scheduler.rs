@@ -74,24 +74,18 @@ fn decode_samples(
     batch_id: u64,
     templates: &[LabelExtractionTemplate],
 ) -> Result<(RemoteWriteSenderInfo, Vec<OutgoingSample>), BatchDecodeError> {
-    let mut content = Vec::new();
-    batch.append_content(&mut content)?;
-
-    let mut message = Vec::new();
-    let sender = if remote_write::is_remote_write_chunk(&content) {
-        let (sender, request) = RemoteWriteSenderInfo::split_from_chunk(&content)?;
-        message.extend_from_slice(request);
-        sender
+    let content = batch.content()?;
+    let is_chunk = remote_write::is_remote_write_chunk(&content);
+    let (sender, body) = if is_chunk {
+        RemoteWriteSenderInfo::split_from_chunk(&content)?
     } else {
-        remote_write::lines::encode_lines_as_entries(&content, templates, &mut message)?;
         let site = batch.origin.as_ref().map(|origin| origin.site());
-        RemoteWriteSenderInfo {
+        let sender = RemoteWriteSenderInfo {
             id: fixed_seed_hash(site),
             ..RemoteWriteSenderInfo::default()
-        }
+        };
+        (sender, &content[..])
     };
-    let message = Bytes::from(message);
-    let entries = remote_write::parse_entries(&message)?;
 
     // Yields the part index of each line, and thus of each entry.
     let mut part_indexes = batch
@@ -100,20 +94,33 @@ fn decode_samples(
         .enumerate()
         .flat_map(|(index, part)| (0..part.lines).map(move |_| index));
 
+    // The samples get their entries below, because the message of a batch of lines is not complete yet.
     let tenant = fixed_seed_hash(&sender.tenant);
-    let mut samples = Vec::with_capacity(entries.len());
-    for RemoteWriteEntry { bytes, labels, kind, time_ms } in entries {
-        let part_index = part_indexes.next().unwrap_or(0);
+    let mut samples = Vec::with_capacity(batch.line_count().try_into().unwrap_or(0));
+    let mut entry_lengths = Vec::with_capacity(samples.capacity());
+    let add_sample = |RemoteWriteEntry { bytes, labels, kind, time_ms }: RemoteWriteEntry<'_>| {
+        entry_lengths.push(bytes.len());
         samples.push(OutgoingSample {
             id: 0,
             series_hash: fixed_seed_hash((tenant, labels)),
             kind,
             time_ms,
-            batch_part: (batch_id, part_index),
-            entry: message.slice_ref(bytes),
+            batch_part: (batch_id, part_indexes.next().unwrap_or(0)),
+            entry: Bytes::new(),
         });
-    }
+    };
 
+    let mut message = if is_chunk {
+        remote_write::parse_entries(body)?.into_iter().for_each(add_sample);
+        content.slice_ref(body)
+    } else {
+        let mut message = Vec::new();
+        remote_write::lines::encode_lines_as_entries(body, templates, &mut message, add_sample)?;
+        Bytes::from(message)
+    };
+    for (sample, length) in samples.iter_mut().zip(entry_lengths) {
+        sample.entry = message.split_to(length);
+    }
     Ok((sender, samples))
 }
 
@@ -216,5 +223,10 @@ impl RemoteWriteScheduler {
     pub(super) fn on_batch_finished(&mut self, batch: &LeasedSampleBatch) {
         self.unfinished_ids.remove(&batch.id);
         self.weight -= batch.lease.batch().weight();
+
+        // A link that keeps up thus has a small table, which stays in the CPU cache.
+        if self.unfinished_ids.is_empty() {
+            self.last_batch_by_series.clear();
+        }
     }
 }

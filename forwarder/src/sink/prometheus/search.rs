@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use foldhash::{HashMap, HashSet};
+use foldhash::{HashMap, HashMapExt as _, HashSet};
 use tokio::time::Instant;
 
 use super::SampleRejectionReason::{
@@ -463,6 +463,9 @@ impl RejectedSampleSearch {
     /// one request.
     fn separate_suspects<'a>(&self, group: SamplesInRequest<'a>) -> Vec<SamplesInRequest<'a>> {
         let database = self.client.database.lock();
+        if database.suspect_series.is_empty() && !group.is_empty() {
+            return vec![group];
+        }
 
         // The other series have the key `None`, which sorts first.
         split_by_key(group, usize::MAX, |sample| database.suspect_series.get(&sample.series_hash))
@@ -593,8 +596,8 @@ pub(super) fn dedupe_into_requests<'a>(
 ) -> Vec<SamplesInRequest<'a>> {
     samples.sort_by_key(|sample| sample.sort_key());
 
-    let mut requests = BTreeMap::<u32, SamplesInRequest<'_>>::new();
-    let mut latest_by_series = HashMap::default();
+    let mut requests = Vec::<SamplesInRequest<'_>>::new();
+    let mut latest_by_series = HashMap::with_capacity(samples.len());
     for sample in samples {
         let (previous, request_index) = latest_by_series.entry(sample.series_hash).or_insert((sample, 0));
 
@@ -612,10 +615,13 @@ pub(super) fn dedupe_into_requests<'a>(
             *previous = sample;
         }
 
-        requests.entry(*request_index).or_default().push(sample);
+        // A series starts in the first request and advances by one at a time, so no request stays empty.
+        if *request_index == requests.len() {
+            requests.push(Vec::new());
+        }
+        requests[*request_index].push(sample);
     }
-
-    requests.into_values().collect()
+    requests
 }
 
 /// Estimates the timestamp up to which samples are too old, given that the sample at `oldest_ms` is. The exact limit

@@ -1,8 +1,8 @@
 //! Parses the label names and label values in a topology.
 
 use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error};
+use crate::exporter_label::Charset;
 use crate::exporter_label::resembles_metric_name_label;
-use crate::exporter_label::sample::is_classic_prometheus_name;
 use crate::variables::has_variable;
 
 /// These characters show that a name was meant as a list, a pattern or a `name=value` pair.
@@ -37,7 +37,7 @@ pub(super) fn check_label_name(text: &str) -> ConfigParseResult<()> {
 
 /// Whether the topology may create a label with this name, which every database must store unchanged.
 pub(super) fn is_portable_label_name(name: &str) -> bool {
-    !name.is_empty() && is_classic_prometheus_name(name.as_bytes(), b"_")
+    !name.is_empty() && Charset::LabelName.is_classic_name(name.as_bytes())
 }
 
 /// Checks a value that is stored in every series.

@@ -9,6 +9,7 @@
 //!
 //! The files, in the order in which a batch reaches them:
 //!
+//! - `linger.rs` holds batches back briefly, so that they share a request.
 //! - `scheduler.rs` decodes batches into samples, and chooses the batches for the next job.
 //! - `job.rs` runs one job, and turns the outcome of its samples into one event per batch.
 //! - `future_samples.rs` decides which samples have to wait because of their timestamps.
@@ -30,6 +31,7 @@ mod database_state;
 mod error;
 mod future_samples;
 mod job;
+mod linger;
 mod lookup;
 mod rejection_cause;
 pub(crate) mod response;
@@ -58,6 +60,7 @@ pub use self::connections::HttpTransport;
 pub use self::database_state::SharedRemoteDatabaseState;
 pub use self::error::{RemoteWriteError, RemoteWriteStatusError};
 use self::job::RemoteWriteJob;
+use self::linger::LingeringBatches;
 pub use self::restarts::{DurabilityEvent, DurabilityObserver};
 pub use self::sample_error::SampleRejectionReason;
 use self::scheduler::RemoteWriteScheduler;
@@ -98,6 +101,7 @@ pub async fn check_database_write_access(
 /// A session with a database.
 pub struct PrometheusSink {
     client: RemoteWriteClient,
+    lingering: LingeringBatches,
     scheduler: RemoteWriteScheduler,
     jobs: FuturesUnordered<BoxFuture<'static, (RemoteWriteJob, Result<(), RemoteWriteError>)>>,
     events: VecDeque<SinkEvent>,
@@ -136,6 +140,7 @@ impl PrometheusSink {
 
         Ok(Self {
             client,
+            lingering: LingeringBatches::default(),
             scheduler: RemoteWriteScheduler::default(),
             jobs: FuturesUnordered::new(),
             events: VecDeque::new(),
@@ -189,6 +194,21 @@ impl PrometheusSink {
         }
     }
 
+    /// Whether the sink has this total batch weight, or as many batches as it can take.
+    fn is_filled_to(&self, weight: usize) -> bool {
+        self.lingering.weight() + self.scheduler.weight() >= weight
+            || self.lingering.len() + self.scheduler.len() >= MAX_UNFINISHED_BATCHES
+    }
+
+    /// Passes the lingering batches to the scheduler.
+    fn flush(&mut self) {
+        for lease in self.lingering.flush(Instant::now()) {
+            if let Some(rejection) = self.scheduler.enqueue_or_reject(lease, &self.client.upstream.labels) {
+                self.events.push_back(rejection);
+            }
+        }
+    }
+
     fn start_jobs(&mut self) {
         while self.failure.is_none() && self.jobs.len() < MAX_CONCURRENT_REQUESTS {
             let batches = self.scheduler.take_next_job(self.client.database.max_request_bytes());
@@ -208,8 +228,9 @@ impl PrometheusSink {
 
 impl Sink for PrometheusSink {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
-        if let Some(rejection) = self.scheduler.enqueue_or_reject(lease, &self.client.upstream.labels) {
-            self.events.push_back(rejection);
+        self.lingering.add(lease);
+        if self.is_filled_to(MIN_SINK_CAPACITY_BYTES) {
+            self.flush();
         }
         Ok(())
     }
@@ -224,14 +245,25 @@ impl Sink for PrometheusSink {
             }
 
             self.start_jobs();
-            let Some((mut job, result)) = self.jobs.next().await else {
-                match (&self.failure, self.idle_check_at) {
-                    (Some(failure), _) => return Err(failure.clone()),
-                    (None, Some(time)) => sleep_until(time).await,
-                    (None, None) => std::future::pending().await,
+            if self.jobs.is_empty()
+                && let Some(failure) = &self.failure
+            {
+                return Err(failure.clone());
+            }
+
+            let now = Instant::now();
+            let flush_at = self.lingering.flush_at(now);
+            let (mut job, result) = tokio::select! {
+                biased;
+                () = wait_until(flush_at, now) => {
+                    self.flush();
+                    continue;
                 }
-                self.start_restart_check();
-                continue;
+                Some(finished_job) = self.jobs.next() => finished_job,
+                () = wait_until(self.idle_check_at, now), if self.jobs.is_empty() => {
+                    self.start_restart_check();
+                    continue;
+                }
             };
 
             match result {
@@ -264,8 +296,20 @@ impl Sink for PrometheusSink {
             .window
             .bytes()
             .max(MIN_SINK_CAPACITY_BYTES);
-        self.failure.is_none()
-            && self.scheduler.weight() < max_weight
-            && self.scheduler.len() < MAX_UNFINISHED_BATCHES
+        self.failure.is_none() && !self.is_filled_to(max_weight)
+    }
+
+    fn request_receipts(&mut self) {
+        self.flush();
+    }
+}
+
+/// Waits until `deadline`, forever if there is none.
+async fn wait_until(deadline: Option<Instant>, now: Instant) {
+    match deadline {
+        // A timer would round up to the next millisecond.
+        Some(deadline) if deadline <= now => {}
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
     }
 }

@@ -19,6 +19,7 @@ use crate::remote_write::{
     NAME_LABEL, RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion,
 };
 
+mod linger;
 mod order;
 mod transient_failures;
 
@@ -45,6 +46,7 @@ async fn send_batches(sink: &mut PrometheusSink, batches: &[String]) -> Result<V
     for (key, lines) in (0..).zip(batches) {
         sink.send(new_lease(key, lines)).await?;
     }
+    sink.request_receipts();
 
     let mut rejected_lines = Vec::new();
     for _ in batches {
@@ -197,6 +199,7 @@ impl ScriptedWriteServer {
     /// Sends these lines as one batch. Returns the sink's error, or the reason if the batch was deferred.
     async fn send_batch(&self, sink: &mut PrometheusSink, lines: &str) -> Result<Option<String>, SinkError> {
         sink.send(new_lease(1, lines)).await?;
+        sink.request_receipts();
         match sink.next_event().await? {
             SinkEvent::Confirmed(..) => Ok(None),
             SinkEvent::PartiallyAccepted { reason, .. } => Ok(Some(reason)),

@@ -16,9 +16,10 @@ use forwarder::{ClockReading, SteadyTime};
 use line::{InputKind, LineRevisionAction, LineSenderIdentity, RejectionReason, ValidatedLines};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use topology::exporter_label::sample::split_non_finite_value;
+use topology::exporter_label::sample::strip_non_finite_tag;
 use topology::model::ClientSelectorList;
 
+use crate::ingest::name_list::NameFingerprint;
 use known_series::{KnownSeriesSet, SeriesLastSeen};
 pub use tally::CardinalityTallyView;
 use tally::{CardinalityTallies, FleetCardinalitySpike, MIN_FLEET_SPIKE_SERIES};
@@ -109,21 +110,23 @@ impl CardinalityTracker {
         // many names overlap.
         let known_series = &mut counter.state.known_series;
         let fingerprints: Vec<_> = lines.names().map(|name| known_series.fingerprint(name)).collect();
-        if fingerprints
-            .into_iter()
-            .all(|fingerprint| known_series.last_seen(fingerprint) == SeriesLastSeen::Today)
-        {
+        let Some(first_uncounted) = fingerprints
+            .iter()
+            .position(|&fingerprint| known_series.last_seen(fingerprint) != SeriesLastSeen::Today)
+        else {
             return;
-        }
+        };
+        known_series.prefetch(&fingerprints[first_uncounted..]);
 
         let mut rejections = Vec::new();
-        for (index, name) in lines.names().enumerate() {
+        for (index, (name, fingerprint)) in lines.names().zip(fingerprints).enumerate().skip(first_uncounted)
+        {
             // A stale marker or NaN has an internal tag, but belongs to the same series.
-            let name = match str::from_utf8(name).ok().and_then(split_non_finite_value) {
-                Some((series, _)) => series.as_bytes(),
-                None => name,
+            let is_admitted = match strip_non_finite_tag(name) {
+                Some(series) => counter.try_admit(series, series),
+                None => counter.try_admit_fingerprint(fingerprint, name),
             };
-            if !counter.try_admit(name, name) {
+            if !is_admitted {
                 rejections.push((index, LineRevisionAction::Reject(RejectionReason::TooManySeries)));
             }
         }
@@ -194,18 +197,26 @@ impl SeriesAdmissionGuard<'_> {
     /// Counts a metric and returns whether it is accepted. `key` uniquely identifies its series.
     #[inline]
     pub(crate) fn try_admit(&mut self, key: &[u8], name: &[u8]) -> bool {
-        if self.is_counted_today(key) {
-            return true;
+        self.try_admit_fingerprint(self.state.known_series.fingerprint(key), name)
+    }
+
+    #[inline]
+    fn try_admit_fingerprint(&mut self, fingerprint: NameFingerprint, name: &[u8]) -> bool {
+        match self.state.known_series.last_seen(fingerprint) {
+            SeriesLastSeen::Today => true,
+            last_seen => self.try_admit_first_seen_today(fingerprint, last_seen, name),
         }
-        self.try_admit_first_seen_today(key, name)
     }
 
     /// The slow path of [`Self::try_admit`], for a series that has not been counted today.
-    #[cold]
-    fn try_admit_first_seen_today(&mut self, key: &[u8], name: &[u8]) -> bool {
+    fn try_admit_first_seen_today(
+        &mut self,
+        fingerprint: NameFingerprint,
+        last_seen: SeriesLastSeen,
+        name: &[u8],
+    ) -> bool {
         let state = &mut *self.state;
-        let fingerprint = state.known_series.fingerprint(key);
-        let is_known = state.known_series.last_seen(fingerprint) != SeriesLastSeen::Never;
+        let is_known = last_seen != SeriesLastSeen::Never;
         let is_new = !is_known && state.learning_ends_at.is_none();
         // The keyed hash also serves as the random number for sampling example names.
         let random = fingerprint.0;

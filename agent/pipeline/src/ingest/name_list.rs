@@ -54,6 +54,19 @@ impl NameFingerprintList {
         Some(position)
     }
 
+    /// Loads the index slots of `names` into the CPU cache. These cache misses overlap, unlike those of successive
+    /// lookups.
+    pub(super) fn prefetch(&self, names: &[NameFingerprint]) {
+        for &name in names {
+            std::hint::black_box(self.index.get(self.first_slot(name)).copied());
+        }
+    }
+
+    /// Multiplication maps the high half of the fingerprint to a slot.
+    fn first_slot(&self, name: NameFingerprint) -> usize {
+        (((name.0 >> 32) * self.index.len() as u64) >> 32) as usize
+    }
+
     /// Appends a name. Returns `false` if the list already contains it or is full.
     pub(super) fn try_push_unique(&mut self, name: NameFingerprint) -> bool {
         if self.is_full() {
@@ -75,8 +88,7 @@ impl NameFingerprintList {
 
     /// Returns the position of `name` in the list, or else the empty index slot for it.
     fn probe_index(&self, name: NameFingerprint) -> Result<usize, usize> {
-        // Multiplication maps the high half of the fingerprint to a slot.
-        let first_slot = (((name.0 >> 32) * self.index.len() as u64) >> 32) as usize;
+        let first_slot = self.first_slot(name);
         for slot in (first_slot..self.index.len()).chain(0..first_slot) {
             let content = self.index[slot];
             if content == EMPTY_SLOT {

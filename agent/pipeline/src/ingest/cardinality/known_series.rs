@@ -137,6 +137,11 @@ impl KnownSeriesSet {
         }
     }
 
+    /// See [`NameFingerprintList::prefetch`].
+    pub(super) fn prefetch(&self, series: &[NameFingerprint]) {
+        self.names.prefetch(series);
+    }
+
     /// Records that a series was seen today.
     pub(super) fn mark_seen(&mut self, series: NameFingerprint) {
         if let Some(position) = self.names.find(series) {

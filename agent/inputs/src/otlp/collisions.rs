@@ -3,7 +3,6 @@
 //! A resource that takes over the series of another, such as a restarted process with a new `process.pid`, is not a
 //! collision. The two must be active at the same time.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, Hash};
 use std::time::Duration;
 
@@ -36,26 +35,24 @@ fn fixed_seed_hash(value: impl Hash) -> u64 {
 }
 
 /// The series of a resource that have the lowest hashes, with their timestamps. Resources with the same series therefore
-/// have the same sample.
+/// have the same sample. It is sorted by hash.
 #[derive(Debug, Default)]
-pub(crate) struct ResourceSeriesSketch(BTreeMap<u64, u64>);
+pub(crate) struct ResourceSeriesSketch(Vec<(u64, u64)>);
 
 impl ResourceSeriesSketch {
     /// Adds a series, unless rules drop it. `is_dropped` is called only for a series that would be in the sample.
     pub(super) fn add(&mut self, series: impl Hash, time_ms: u64, is_dropped: impl FnOnce() -> bool) {
         let series_hash = fixed_seed_hash(series);
-        let is_among_lowest = self.0.len() < MAX_SAMPLED_SERIES
-            || self
-                .0
-                .last_key_value()
-                .is_some_and(|(highest_hash, _)| series_hash < *highest_hash);
-        if is_among_lowest && !is_dropped() {
-            self.0.insert(series_hash, time_ms);
+        let rank = self.0.partition_point(|&(hash, _)| hash < series_hash);
+        if rank >= MAX_SAMPLED_SERIES || is_dropped() {
+            return;
         }
 
-        if self.0.len() > MAX_SAMPLED_SERIES {
-            self.0.pop_last();
+        match self.0.get_mut(rank) {
+            Some((hash, latest_time_ms)) if *hash == series_hash => *latest_time_ms = time_ms,
+            _ => self.0.insert(rank, (series_hash, time_ms)),
         }
+        self.0.truncate(MAX_SAMPLED_SERIES);
     }
 }
 
@@ -102,7 +99,7 @@ impl OtlpSeriesCollisionDetector {
         let &(_, first_seen_at) = self.resources.get(&resource_hash)?;
 
         let mut colliding_hash = None;
-        for (series_hash, &time_ms) in &sample.0 {
+        for &(series_hash, time_ms) in &sample.0 {
             let key = series_hash ^ destination;
             if !has_capacity && !self.last_writes.contains_key(&key) {
                 continue;

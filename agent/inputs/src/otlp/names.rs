@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use smallvec::SmallVec;
 use topology::label_name::refers_to_attribute;
 use topology::model::{MetricNameTemplate, write_dotted_path, write_sanitized_segment};
 
@@ -29,13 +30,58 @@ const PERIOD_NAMES: &[(&str, &str)] = &[
 /// Replaces a missing attribute in a path, so that later components keep their positions.
 const MISSING_ATTRIBUTE_VALUE: &str = "unknown";
 
-/// `http.server.duration` in `s` becomes `http_server_duration_seconds`. A `type_suffix` is added or moved to the end.
-pub(super) fn prometheus_metric_name(name: &str, unit: &str, type_suffix: Option<&str>) -> String {
-    let mut words: Vec<_> = split_words(name).collect();
+/// A name with at most this many words needs no allocation.
+const INLINE_WORDS: usize = 12;
 
-    let unit_suffixes = unit_and_period_suffixes(unit);
-    for suffix in &unit_suffixes {
-        if !suffix.is_empty() && !words.contains(&suffix.as_str()) {
+/// The Prometheus spelling of a unit: `By/s` becomes `bytes` and `per_second`. Its buffers are reused for each metric.
+#[derive(Debug, Default)]
+pub(super) struct PrometheusUnit {
+    /// The OTLP unit.
+    original: String,
+    /// The words for the parts before and after the slash.
+    main_words: String,
+    period_words: String,
+}
+
+impl PrometheusUnit {
+    pub(super) fn set(&mut self, unit: &str) {
+        if self.original == unit {
+            return;
+        }
+        unit.clone_into(&mut self.original);
+
+        let (main_unit, period) = unit.split_once('/').unwrap_or((unit, ""));
+        let main_unit = expand_unit(main_unit.trim(), UNIT_NAMES);
+        let period = expand_unit(period.trim(), PERIOD_NAMES);
+        join_words(split_words(main_unit), &mut self.main_words);
+        join_words(split_words(period), &mut self.period_words);
+
+        if !self.period_words.is_empty() {
+            self.period_words.insert_str(0, "per_");
+        } else if !self.main_words.is_empty() && main_unit.ends_with(is_word_separator) {
+            self.main_words.push('_');
+        }
+    }
+
+    /// The parts of the unit in metadata, such as `bytes_per_second`.
+    pub(super) fn metadata_parts(&self) -> [&str; 3] {
+        let main_words = self.main_words.trim_end_matches('_');
+        let has_both = !main_words.is_empty() && !self.period_words.is_empty();
+        [main_words, if has_both { "_" } else { "" }, &self.period_words]
+    }
+}
+
+/// Overwrites `out` with the Prometheus name: `http.server.duration` in `s` becomes `http_server_duration_seconds`. A
+/// `type_suffix` is added or moved to the end.
+pub(super) fn write_prometheus_metric_name(
+    name: &str,
+    unit: &PrometheusUnit,
+    type_suffix: Option<&str>,
+    out: &mut String,
+) {
+    let mut words: SmallVec<_, INLINE_WORDS> = split_words(name).collect();
+    for suffix in [unit.main_words.as_str(), &unit.period_words] {
+        if !suffix.is_empty() && !words.contains(&suffix) {
             words.push(suffix);
         }
     }
@@ -45,17 +91,21 @@ pub(super) fn prometheus_metric_name(name: &str, unit: &str, type_suffix: Option
         words.push(suffix);
     }
 
-    let name = words.join("_");
-    if name.starts_with(|char: char| char.is_ascii_digit()) {
-        format!("_{name}")
-    } else {
-        name
+    join_words(words.iter().copied(), out);
+    if out.starts_with(|char: char| char.is_ascii_digit()) {
+        out.insert(0, '_');
     }
 }
 
-/// `By/s` becomes `bytes_per_second`.
-pub(super) fn prometheus_unit(unit: &str) -> String {
-    unit_and_period_suffixes(unit).join("_").trim_matches('_').to_owned()
+/// Overwrites `out` with the `words`, separated by `_`.
+fn join_words<'a>(words: impl Iterator<Item = &'a str>, out: &mut String) {
+    out.clear();
+    for word in words {
+        if !out.is_empty() {
+            out.push('_');
+        }
+        out.push_str(word);
+    }
 }
 
 fn split_words(text: &str) -> impl Iterator<Item = &str> {
@@ -64,24 +114,6 @@ fn split_words(text: &str) -> impl Iterator<Item = &str> {
 
 fn is_word_separator(char: char) -> bool {
     !char.is_ascii_alphanumeric() && char != ':'
-}
-
-/// Returns the words for the parts before and after the slash.
-fn unit_and_period_suffixes(unit: &str) -> [String; 2] {
-    let (main_unit, period) = unit.split_once('/').unwrap_or((unit, ""));
-    let main_unit = expand_unit(main_unit.trim(), UNIT_NAMES);
-    let period = expand_unit(period.trim(), PERIOD_NAMES);
-
-    let mut main_words = split_words(main_unit).collect::<Vec<_>>().join("_");
-    let period_words = split_words(period).collect::<Vec<_>>().join("_");
-    if !period_words.is_empty() {
-        return [main_words, format!("per_{period_words}")];
-    }
-
-    if !main_words.is_empty() && main_unit.ends_with(is_word_separator) {
-        main_words.push('_');
-    }
-    [main_words, String::new()]
 }
 
 /// Spells out `unit` if it is one of the `abbreviations`. A unit with braces is an annotation and is omitted.

@@ -24,7 +24,7 @@ use super::messages::{
     AggregationTemporality, ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar,
     SummaryDataPoint, ValueAtQuantile, otlp_field, prometheus_field,
 };
-use super::names::{self, ResourceAttributes};
+use super::names::{self, PrometheusUnit, ResourceAttributes};
 use super::values::{NS_PER_MS, STALE_MARKER_BITS, put_label, to_native_histogram};
 
 /// The attributes that become `job` and `instance`.
@@ -89,6 +89,7 @@ pub(crate) struct OtlpSeriesWriter<'a> {
 
     // The current metric.
     metric_name: String,
+    unit: PrometheusUnit,
     /// The encoded metadata field.
     metadata: Vec<u8>,
     temporality: AggregationTemporality,
@@ -128,6 +129,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             sampled_series: ResourceSeriesSketch::default(),
             time_range_ms: None,
             metric_name: String::new(),
+            unit: PrometheusUnit::default(),
             metadata: Vec::new(),
             temporality: AggregationTemporality::Cumulative,
             path: None,
@@ -226,11 +228,12 @@ impl<'a> OtlpSeriesWriter<'a> {
             OtlpMetricType::Gauge if unit == "1" => Some("ratio"),
             _ => None,
         };
-        self.metric_name = if self.settings.names == OtlpNamingScheme::Prometheus {
-            names::prometheus_metric_name(name, unit, type_suffix)
+        self.unit.set(unit);
+        if self.settings.names == OtlpNamingScheme::Prometheus {
+            names::write_prometheus_metric_name(name, &self.unit, type_suffix, &mut self.metric_name);
         } else {
-            name.to_owned()
-        };
+            name.clone_into(&mut self.metric_name);
+        }
         self.temporality = temporality;
 
         self.metadata.clear();
@@ -251,7 +254,11 @@ impl<'a> OtlpSeriesWriter<'a> {
         put_message_field(prometheus_field::SERIES_METADATA, &mut self.metadata, |out| {
             put_nonzero_varint_field(prometheus_field::METADATA_TYPE, metric_type as u64, out);
             put_bytes_field(prometheus_field::METADATA_HELP, help.as_bytes(), out);
-            put_bytes_field(prometheus_field::METADATA_UNIT, names::prometheus_unit(unit).as_bytes(), out);
+            put_message_field(prometheus_field::METADATA_UNIT, out, |out| {
+                for part in self.unit.metadata_parts() {
+                    out.extend_from_slice(part.as_bytes());
+                }
+            });
         });
     }
 

@@ -309,5 +309,8 @@ impl<'m> OtlpMetric<'m> {
 /// Truncates `bytes` at [`MAX_TEXT_BYTES`], or before the first invalid UTF-8.
 fn bounded_utf8_prefix(bytes: &[u8]) -> &str {
     let prefix = &bytes[..bytes.len().min(MAX_TEXT_BYTES)];
-    prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid())
+    match str::from_utf8(prefix) {
+        Ok(text) => text,
+        Err(_) => prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid()),
+    }
 }

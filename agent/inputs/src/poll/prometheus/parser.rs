@@ -3,11 +3,13 @@
 //! Invalid lines are skipped and reported. If they outnumber the samples, the whole response is treated as being in
 //! another format.
 
-use std::collections::HashSet;
-use std::fmt::Write as _;
-use std::hash::{BuildHasher, RandomState};
+use std::borrow::Cow;
+use std::fmt::NumBuffer;
+use std::hash::BuildHasher as _;
 
 use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
+use foldhash::HashSet;
+use foldhash::quality::RandomState;
 use line::truncate_at_secret;
 use topology::exporter_label::sample::write_value_and_timestamp;
 use topology::model::ExporterScrapeSettings;
@@ -105,11 +107,11 @@ impl<'a> ScrapeParser<'a> {
             skipped_lines: 0,
             first_error: None,
             lines: String::new(),
-            sample_hashes: HashSet::new(),
-            hasher: RandomState::new(),
+            sample_hashes: HashSet::default(),
+            hasher: RandomState::default(),
             memory: PollMemoryQuotaGroup::Exporters.new_reservation(memory),
             series: ScrapedSeriesNames {
-                names: HashSet::new(),
+                names: HashSet::default(),
                 bytes: 0,
                 memory: PollMemoryQuotaGroup::Exporters.new_reservation(memory),
             },
@@ -118,16 +120,20 @@ impl<'a> ScrapeParser<'a> {
 
     /// Parses the next chunk of the response.
     pub(crate) fn parse_chunk(&mut self, chunk: &[u8]) {
-        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
-            // One byte beyond the limit is enough to show that the line is too long.
-            let free_bytes = (MAX_LINE_BYTES + 1).saturating_sub(self.partial_line.len());
-            self.partial_line
-                .extend_from_slice(&part[..part.len().min(free_bytes)]);
-
-            if part.ends_with(b"\n") {
-                self.finish_line();
-            }
+        let mut line_start = 0;
+        for newline in memchr::memchr_iter(b'\n', chunk) {
+            self.extend_line(&chunk[line_start..=newline]);
+            self.finish_line();
+            line_start = newline + 1;
         }
+        self.extend_line(&chunk[line_start..]);
+    }
+
+    fn extend_line(&mut self, part: &[u8]) {
+        // One byte beyond the limit is enough to show that the line is too long.
+        let free_bytes = (MAX_LINE_BYTES + 1).saturating_sub(self.partial_line.len());
+        self.partial_line
+            .extend_from_slice(&part[..part.len().min(free_bytes)]);
     }
 
     /// Finishes the current line.
@@ -200,22 +206,22 @@ impl<'a> ScrapeParser<'a> {
     fn parse_line(&mut self, line: &[u8]) -> Result<(), ScrapeParseError> {
         let line_number = self.line_number;
         let content = strip_byte_order_marks(line).trim_ascii();
-        let text = String::from_utf8_lossy(content);
-        let ScrapedSample { name, labels, value, timestamp_ms } = match text::parse_sample(&text) {
+        // `from_utf8` is several times as fast as the lossy conversion.
+        let text = str::from_utf8(content).map_or_else(|_| String::from_utf8_lossy(content), Cow::Borrowed);
+        let ScrapedSample { name, labels, value, number, timestamp_ms } = match text::parse_sample(&text) {
             Ok(None) => return Ok(()),
             Ok(Some(sample)) if line.len() <= MAX_LINE_BYTES && !self.has_duplicate_label(&sample) => sample,
             _ => return Err(ScrapeParseError::InvalidSample(line_number, redacted_line_excerpt(content))),
         };
 
         self.sample_count += 1;
-        if text.as_bytes() != content {
+        if matches!(text, Cow::Owned(_)) {
             return Err(ScrapeParseError::NotUtf8(line_number, redacted_line_excerpt(content)));
         }
 
-        let Ok(float) = value.parse::<f64>() else { return Ok(()) };
         // Graphite cannot store NaN and infinite values.
         let has_job = self.exporter.job.is_some();
-        if !has_job && !float.is_finite() {
+        if !has_job && !number.is_finite() {
             return Ok(());
         }
 
@@ -230,8 +236,8 @@ impl<'a> ScrapeParser<'a> {
         }
 
         if !has_job {
-            // Writing into a String cannot fail.
-            _ = writeln!(self.lines, " {value} {seconds}");
+            self.lines
+                .extend([" ", value, " ", seconds.format_into(&mut NumBuffer::new()), "\n"]);
             return Ok(());
         }
 
@@ -239,23 +245,13 @@ impl<'a> ScrapeParser<'a> {
         if timestamp_ms.is_none() {
             self.series.add_within_budget(&self.lines[start..]);
         }
-        write_value_and_timestamp(float, timestamp_ms.unwrap_or(seconds * 1000), &mut self.lines);
+        write_value_and_timestamp(number, timestamp_ms.unwrap_or(seconds * 1000), &mut self.lines);
         Ok(())
     }
 
     /// Whether `job` is set and the sample has a duplicate label, which Prometheus would reject.
     fn has_duplicate_label(&self, sample: &ScrapedSample<'_>) -> bool {
-        if self.exporter.job.is_none() {
-            return false;
-        }
-
-        let mut seen_labels = HashSet::new();
-        for (label, _) in &sample.labels.0 {
-            if !seen_labels.insert(*label) {
-                return true;
-            }
-        }
-        false
+        self.exporter.job.is_some() && sample.labels.has_duplicate()
     }
 
     /// Tracks the hash of a name and timestamp, unless the poll memory budget is exhausted. Returns whether it is new.

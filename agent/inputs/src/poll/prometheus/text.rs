@@ -2,6 +2,11 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
+
+/// A sample with at most this many labels needs no allocation.
+const INLINE_LABELS: usize = 8;
+
 /// One parsed sample.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ScrapedSample<'a> {
@@ -9,13 +14,14 @@ pub(super) struct ScrapedSample<'a> {
     pub(super) labels: ScrapedLabels<'a>,
     /// The value as written.
     pub(super) value: &'a str,
+    pub(super) number: f64,
     /// Most exporters leave the timestamp to the scraper.
     pub(super) timestamp_ms: Option<i64>,
 }
 
 /// The names and values of labels.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct ScrapedLabels<'a>(pub(super) Vec<(&'a str, Cow<'a, str>)>);
+pub(super) struct ScrapedLabels<'a>(pub(super) SmallVec<(&'a str, Cow<'a, str>), INLINE_LABELS>);
 
 /// A line that does not follow the format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +32,13 @@ impl ScrapedLabels<'_> {
     pub(super) fn sort(&mut self) {
         self.0
             .sort_by_key(|&(label, _)| (matches!(label, "le" | "quantile"), label));
+    }
+
+    /// Whether two labels have the same name.
+    pub(super) fn has_duplicate(&self) -> bool {
+        let mut names: SmallVec<_, INLINE_LABELS> = self.0.iter().map(|&(label, _)| label).collect();
+        names.sort_unstable();
+        names.windows(2).any(|pair| pair[0] == pair[1])
     }
 
     /// The value of a label. Empty if there is no such label.
@@ -45,18 +58,17 @@ pub(super) fn parse_sample(line: &str) -> Result<Option<ScrapedSample<'_>>, Inva
     }
 
     let (name, rest) = parse_name(line).ok_or(InvalidSampleError)?;
-    let rest = rest.trim_start();
+    let rest = rest.trim_ascii_start();
     let (labels, rest) = match rest.strip_prefix('{') {
         Some(rest) => parse_labels(rest).ok_or(InvalidSampleError)?,
         None => (ScrapedLabels::default(), rest),
     };
 
     // OpenMetrics may add an exemplar after a `#`.
-    let mut fields = rest.split('#').next().unwrap_or_default().split_whitespace();
+    let numbers_end = rest.bytes().position(|byte| byte == b'#').unwrap_or(rest.len());
+    let mut fields = rest[..numbers_end].split_ascii_whitespace();
     let value = fields.next().ok_or(InvalidSampleError)?;
-    if value.parse::<f64>().is_err() {
-        return Err(InvalidSampleError);
-    }
+    let number = value.parse().map_err(|_| InvalidSampleError)?;
 
     let timestamp_ms = match fields.next() {
         Some(time) => Some(parse_timestamp_ms(time).ok_or(InvalidSampleError)?),
@@ -66,7 +78,7 @@ pub(super) fn parse_sample(line: &str) -> Result<Option<ScrapedSample<'_>>, Inva
         return Err(InvalidSampleError);
     }
 
-    Ok(Some(ScrapedSample { name, labels, value, timestamp_ms }))
+    Ok(Some(ScrapedSample { name, labels, value, number, timestamp_ms }))
 }
 
 /// Parses a timestamp, which is in milliseconds, or in seconds for OpenMetrics. Small numbers are treated as seconds,
@@ -100,21 +112,21 @@ fn parse_name(line: &str) -> Option<(&str, &str)> {
 
 /// Reads everything between the braces. Returns the rest of the line, too.
 fn parse_labels(mut rest: &str) -> Option<(ScrapedLabels<'_>, &str)> {
-    let mut labels = Vec::new();
+    let mut labels = SmallVec::new();
     loop {
-        rest = rest.trim_start();
+        rest = rest.trim_ascii_start();
         if let Some(rest) = rest.strip_prefix('}') {
             return Some((ScrapedLabels(labels), rest));
         }
 
         let (label, after_label) = parse_name(rest)?;
-        let after_equals = after_label.trim_start().strip_prefix('=')?;
-        let after_quote = after_equals.trim_start().strip_prefix('"')?;
+        let after_equals = after_label.trim_ascii_start().strip_prefix('=')?;
+        let after_quote = after_equals.trim_ascii_start().strip_prefix('"')?;
         let (value, after_value) = parse_label_value(after_quote)?;
         labels.push((label, value));
 
         // The comma is optional after the last label.
-        rest = after_value.trim_start();
+        rest = after_value.trim_ascii_start();
         if !rest.starts_with('}') {
             rest = rest.strip_prefix(',')?;
         }
@@ -124,7 +136,7 @@ fn parse_labels(mut rest: &str) -> Option<(ScrapedLabels<'_>, &str)> {
 /// Reads the value of a label up to its closing quote. Returns the rest of the line, too.
 fn parse_label_value(text: &str) -> Option<(Cow<'_, str>, &str)> {
     // A value without escapes needs no copy.
-    let end = text.find(['"', '\\'])?;
+    let end = memchr::memchr2(b'"', b'\\', text.as_bytes())?;
     if text[end..].starts_with('"') {
         return Some((text[..end].into(), &text[end + 1..]));
     }
@@ -154,7 +166,8 @@ mod tests {
     #[test]
     fn a_line_has_a_name_labels_a_value_and_an_optional_timestamp() {
         let check = |line, expected: (&str, &[(&str, &str)], &str, Option<i64>)| {
-            let ScrapedSample { name, labels, value, timestamp_ms } = parse_sample(line).unwrap().unwrap();
+            let ScrapedSample { name, labels, value, timestamp_ms, .. } =
+                parse_sample(line).unwrap().unwrap();
             let labels: Vec<_> = labels.0.iter().map(|(label, value)| (*label, &**value)).collect();
             assert_eq!((name, &*labels, value, timestamp_ms), expected);
         };

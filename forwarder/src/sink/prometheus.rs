@@ -228,8 +228,9 @@ impl PrometheusSink {
 
 impl Sink for PrometheusSink {
     async fn send(&mut self, lease: Lease) -> Result<(), SinkError> {
+        let may_linger = linger::may_linger(&lease);
         self.lingering.add(lease);
-        if self.is_filled_to(MIN_SINK_CAPACITY_BYTES) {
+        if !may_linger || self.is_filled_to(MIN_SINK_CAPACITY_BYTES) {
             self.flush();
         }
         Ok(())

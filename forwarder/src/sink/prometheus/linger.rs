@@ -12,6 +12,16 @@ use crate::batch::Lease;
 /// The same as vmagent's default.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Only batches that this node has accepted itself linger. Others may come from a queue with several readers, and another
+/// reader's later samples of a series would overtake them.
+pub(super) fn may_linger(lease: &Lease) -> bool {
+    lease
+        .batch()
+        .origin
+        .as_ref()
+        .is_some_and(|origin| origin.hops.is_empty())
+}
+
 /// The batches that are waiting for the next flush.
 #[derive(Default)]
 pub(super) struct LingeringBatches {

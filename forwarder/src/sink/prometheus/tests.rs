@@ -46,7 +46,6 @@ async fn send_batches(sink: &mut PrometheusSink, batches: &[String]) -> Result<V
     for (key, lines) in (0..).zip(batches) {
         sink.send(new_lease(key, lines)).await?;
     }
-    sink.request_receipts();
 
     let mut rejected_lines = Vec::new();
     for _ in batches {
@@ -199,7 +198,6 @@ impl ScriptedWriteServer {
     /// Sends these lines as one batch. Returns the sink's error, or the reason if the batch was deferred.
     async fn send_batch(&self, sink: &mut PrometheusSink, lines: &str) -> Result<Option<String>, SinkError> {
         sink.send(new_lease(1, lines)).await?;
-        sink.request_receipts();
         match sink.next_event().await? {
             SinkEvent::Confirmed(..) => Ok(None),
             SinkEvent::PartiallyAccepted { reason, .. } => Ok(Some(reason)),

@@ -3,6 +3,19 @@
 use futures_util::FutureExt as _;
 
 use super::*;
+use crate::batch::{BatchOrigin, Epoch};
+
+fn lease_with_hops(key: u64, lines: &str, hops: &[&str]) -> Lease {
+    let hops = hops.iter().map(|&hop| hop.into()).collect();
+    let mut batch = new_lease(key, lines).batch().clone();
+    batch.origin = Some(BatchOrigin { hops, ..BatchOrigin::new("site", Epoch([7; 16])) });
+    Lease::new(LeaseKey(key), batch, Arc::new(NoopLeaseOwner))
+}
+
+/// A batch that this node has accepted from a producer.
+fn own_lease(key: u64, lines: &str) -> Lease {
+    lease_with_hops(key, lines, &[])
+}
 
 /// A sink that has just delivered a batch.
 async fn start_busy_sink() -> (ScriptedWriteServer, PrometheusSink) {
@@ -19,10 +32,10 @@ async fn a_trickle_of_batches_shares_one_request() {
 
     // The paused clock keeps a slow machine from reaching the end of the flush interval.
     tokio::time::pause();
-    sink.send(new_lease(0, "first 1 2\n")).await.unwrap();
+    sink.send(own_lease(0, "first 1 2\n")).await.unwrap();
     sink.flush();
     for key in 1..=30 {
-        sink.send(new_lease(key, &format!("b{key} 1 2\n"))).await.unwrap();
+        sink.send(own_lease(key, &format!("b{key} 1 2\n"))).await.unwrap();
         assert!(sink.next_event().now_or_never().is_none());
     }
     assert_eq!(sink.lingering.len(), 30);
@@ -40,9 +53,20 @@ async fn a_batch_after_a_pause_does_not_linger() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(1)).await;
 
-    sink.send(new_lease(2, "a 1 2\n")).await.unwrap();
+    sink.send(own_lease(2, "a 1 2\n")).await.unwrap();
     assert!(sink.next_event().now_or_never().is_none());
     assert_eq!((sink.lingering.len(), sink.jobs.len()), (0, 1));
+}
+
+/// Two consumers would otherwise reorder a series that has several samples per second.
+#[tokio::test]
+async fn a_batch_from_a_queue_does_not_linger() {
+    let (_server, mut sink) = start_busy_sink().await;
+
+    for lease in [lease_with_hops(2, "a 1 2\n", &["site"]), new_lease(3, "a 1 3\n")] {
+        sink.send(lease).await.unwrap();
+        assert_eq!(sink.lingering.len(), 0);
+    }
 }
 
 /// Otherwise a catch-up would send one window per second.
@@ -53,7 +77,7 @@ async fn a_full_sink_does_not_linger() {
 
     let mut key = 2;
     while sink.has_capacity() {
-        sink.send(new_lease(key, &lines)).await.unwrap();
+        sink.send(own_lease(key, &lines)).await.unwrap();
         key += 1;
     }
     assert_eq!(sink.lingering.len(), 0);

@@ -21,8 +21,8 @@ const OVERSIZED_LABEL_BYTES: usize = 17_000;
 /// A message that is being written.
 pub(crate) struct RemoteWriteEncoder {
     version: RemoteWriteVersion,
-    /// Whether entries may have the fields that only version 2 has.
-    is_sender_version_2: bool,
+    /// Whether entries can be copied into the message unchanged.
+    copies_entries: bool,
     has_plain_names: bool,
     /// Whether each sample repeats the start timestamp of its series. Prometheus reads it from the series up to 3.7,
     /// and from the sample since 3.8. Samples from remote write senders stay as they were sent.
@@ -46,7 +46,7 @@ impl RemoteWriteEncoder {
     ) -> Self {
         let mut writer = Self {
             version,
-            is_sender_version_2: sender.is_version_2,
+            copies_entries: version == RemoteWriteVersion::V1 && !sender.is_version_2 && !has_plain_names,
             has_plain_names,
             repeats_start_timestamps: sender.is_otlp(),
             sample_buffer: Vec::new(),
@@ -69,6 +69,11 @@ impl RemoteWriteEncoder {
     }
 
     pub(crate) fn add_entry(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
+        if self.copies_entries {
+            self.series_fields.extend_from_slice(entry);
+            return Ok(());
+        }
+
         let sanitized_entry = if self.has_plain_names {
             sanitize_entry_if_needed(entry)?
         } else {
@@ -96,15 +101,11 @@ impl RemoteWriteEncoder {
         self.add_entry(&bare_entry)
     }
 
-    /// Copies an entry. Version 1 has metadata per family instead of per series, and no start timestamps.
+    /// Version 1 has metadata per family instead of per series, and no start timestamps.
     fn add_v1_entry(&mut self, entry: &[u8]) -> Result<(), MalformedProtobufError> {
         let (number, content) = ProtobufReader(entry).next()?.ok_or(MalformedProtobufError)?;
         if number != schema::V1_REQUEST_SERIES {
             self.other_fields.extend_from_slice(entry);
-            return Ok(());
-        }
-        if !self.is_sender_version_2 {
-            self.series_fields.extend_from_slice(entry);
             return Ok(());
         }
 

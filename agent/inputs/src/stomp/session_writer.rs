@@ -46,7 +46,7 @@ pub(super) struct QueuedSessionWrite {
 /// The reason the writer stopped.
 #[derive(Debug)]
 pub(super) enum SessionWriterStopReason {
-    /// All commands were executed. The client's lines are committed even if it has disconnected.
+    /// All commands were executed. Lines without a receipt may still be waiting for their commit.
     Done,
     /// A commit failed, and the client was sent an ERROR.
     CommitFailed(CommitError),

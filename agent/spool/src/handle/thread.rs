@@ -541,6 +541,8 @@ fn lines_lost_on_rejection(write: &QueuedWrite, batch: &SealedBatch) -> u32 {
         .iter()
         .map(|&input| batch.lines_by_input[input as usize])
         .sum();
+
+    // A batch does not record which STOMP client sent which line, so this may include lines that are sent again.
     if write.commit_status().is_abandoned() {
         unawaited_lines += batch.lines_by_input[InputKind::Stomp as usize];
     }

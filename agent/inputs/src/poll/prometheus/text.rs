@@ -58,7 +58,7 @@ pub(super) fn parse_sample(line: &str) -> Result<Option<ScrapedSample<'_>>, Inva
     }
 
     let (name, rest) = parse_name(line).ok_or(InvalidSampleError)?;
-    let rest = rest.trim_ascii_start();
+    let rest = rest.trim_start();
     let (labels, rest) = match rest.strip_prefix('{') {
         Some(rest) => parse_labels(rest).ok_or(InvalidSampleError)?,
         None => (ScrapedLabels::default(), rest),
@@ -66,7 +66,7 @@ pub(super) fn parse_sample(line: &str) -> Result<Option<ScrapedSample<'_>>, Inva
 
     // OpenMetrics may add an exemplar after a `#`.
     let numbers_end = rest.bytes().position(|byte| byte == b'#').unwrap_or(rest.len());
-    let mut fields = rest[..numbers_end].split_ascii_whitespace();
+    let mut fields = rest[..numbers_end].split_whitespace();
     let value = fields.next().ok_or(InvalidSampleError)?;
     let number = value.parse().map_err(|_| InvalidSampleError)?;
 
@@ -114,19 +114,19 @@ fn parse_name(line: &str) -> Option<(&str, &str)> {
 fn parse_labels(mut rest: &str) -> Option<(ScrapedLabels<'_>, &str)> {
     let mut labels = SmallVec::new();
     loop {
-        rest = rest.trim_ascii_start();
+        rest = rest.trim_start();
         if let Some(rest) = rest.strip_prefix('}') {
             return Some((ScrapedLabels(labels), rest));
         }
 
         let (label, after_label) = parse_name(rest)?;
-        let after_equals = after_label.trim_ascii_start().strip_prefix('=')?;
-        let after_quote = after_equals.trim_ascii_start().strip_prefix('"')?;
+        let after_equals = after_label.trim_start().strip_prefix('=')?;
+        let after_quote = after_equals.trim_start().strip_prefix('"')?;
         let (value, after_value) = parse_label_value(after_quote)?;
         labels.push((label, value));
 
         // The comma is optional after the last label.
-        rest = after_value.trim_ascii_start();
+        rest = after_value.trim_start();
         if !rest.starts_with('}') {
             rest = rest.strip_prefix(',')?;
         }

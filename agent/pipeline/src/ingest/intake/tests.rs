@@ -391,7 +391,7 @@ async fn a_closed_plaintext_connection_gets_an_early_commit_but_no_early_send() 
             let mut lines = ValidatedLines::default();
             line::validate_lines(b"a.load 1 1700000001\n", 0, &mut lines);
             let from = LineSenderIdentity { input, peer: "script".into() };
-            let mut source = SpoolSource::new(spool.clone(), LinkIndex::FIRST, forwarder::Lane::Fresh);
+            let mut source = SpoolSource::new(spool.clone(), LinkIndex::FIRST, forwarder::Lane::Backlog);
 
             let start = Instant::now();
             let pending = intake

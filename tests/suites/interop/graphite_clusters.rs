@@ -279,8 +279,7 @@ fn a_cache_that_was_down_gets_the_files_of_a_cluster_without_the_outage() {
     for ((cluster, node), link) in clusters.iter_mut().zip(&nodes).zip(&links) {
         poll_until(WAIT_TIMEOUT, "the missed points in the backlog of the store", || {
             let status = node.link_status(link);
-            let replay_lines = status["replay_lines"].as_u64().unwrap_or(0);
-            ok_if(status["backlog"]["lines"] == replay_lines + missed_points as u64, status)
+            ok_if(status["waiting_metrics"] == missed_points, status)
         });
         cluster[FAILING_CACHE_INDEX].restart();
     }

@@ -259,8 +259,9 @@ async def measure(name: str, options: argparse.Namespace, barrier: threading.Bar
 
 
 def run_row(name: str, options: argparse.Namespace, barrier: threading.Barrier) -> list[Results]:
-    with contextlib.ExitStack() as stack:
-        return asyncio.run(measure(name, options, barrier, stack))
+    # The relays are killed before the event loop closes, or they would reconnect to its stubs.
+    with asyncio.Runner() as runner, contextlib.ExitStack() as stack:
+        return runner.run(measure(name, options, barrier, stack))
 
 
 def run_once(options: argparse.Namespace) -> list[Results]:

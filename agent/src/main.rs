@@ -3,20 +3,9 @@
 use std::ffi::c_int;
 use std::process::ExitCode;
 
-/// The size of the largest buffers that a node allocates and frees several times per second.
-const TRANSIENT_BUFFER_BYTES: usize = 4 << 20;
-
 fn main() -> ExitCode {
-    raise_heap_trim_threshold();
-
     let words: Vec<_> = std::env::args_os().collect();
     agent::cli::run(&words)
-}
-
-/// Keeps glibc from returning the memory of each large request to the kernel, and faulting it in again for the next one.
-/// That would cost a tenth of the CPU time. Its threshold follows the largest block that was freed; see mallopt(3).
-fn raise_heap_trim_threshold() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(TRANSIENT_BUFFER_BYTES)));
 }
 
 /// Replaces the C library's `fsync` at link time (see `build.rs`), for SQLite. `fdatasync` does not flush file

@@ -20,12 +20,13 @@ use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolR
 use status::monitor::MonitoredLink;
 use status::next_hop::NextHopDetails;
 use tokio::time::{sleep, timeout};
-use topology::model::{Link, reply_queue_name};
+use topology::model::{DatabaseUpstream, Link, reply_queue_name};
 
 use self::polls::SharedPollerResources;
 use crate::node::admin::run_unless_paused;
 use crate::node::context::NodeContext;
 use crate::node::environment::NodeEnvironment;
+use crate::node::heap;
 use crate::node::job_spec::NodeJobSpec;
 use crate::node::setup::NodeSetup;
 use crate::node::task_group::TaskGroup;
@@ -203,6 +204,9 @@ impl NodeJobRunner {
 
         match job {
             NodeJobSpec::Forward { link, backlogs, .. } => {
+                if let Some(DatabaseUpstream::Prometheus(_)) = link.upstream.database() {
+                    heap::raise_trim_threshold();
+                }
                 self.spawn_backlog_senders(link, backlogs, context, &mut tasks)
             }
             NodeJobSpec::ReceiveAcks { broker, upstream, backlog } => {

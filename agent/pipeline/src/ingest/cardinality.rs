@@ -110,17 +110,14 @@ impl CardinalityTracker {
         // many names overlap.
         let known_series = &mut counter.state.known_series;
         let fingerprints: Vec<_> = lines.names().map(|name| known_series.fingerprint(name)).collect();
-        let Some(first_uncounted) = fingerprints
-            .iter()
-            .position(|&fingerprint| known_series.last_seen(fingerprint) != SeriesLastSeen::Today)
-        else {
+        let mut unchecked = fingerprints.iter();
+        if unchecked.all(|&fingerprint| known_series.last_seen(fingerprint) == SeriesLastSeen::Today) {
             return;
-        };
-        known_series.prefetch(&fingerprints[first_uncounted..]);
+        }
+        known_series.prefetch(unchecked.as_slice());
 
         let mut rejections = Vec::new();
-        for (index, (name, fingerprint)) in lines.names().zip(fingerprints).enumerate().skip(first_uncounted)
-        {
+        for (index, (name, fingerprint)) in lines.names().zip(fingerprints).enumerate() {
             // A stale marker or NaN has an internal tag, but belongs to the same series.
             let is_admitted = match strip_non_finite_tag(name) {
                 Some(series) => counter.try_admit(series, series),

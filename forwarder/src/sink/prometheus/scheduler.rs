@@ -98,7 +98,7 @@ fn decode_samples(
     let tenant = fixed_seed_hash(&sender.tenant);
     let mut samples = Vec::with_capacity(batch.line_count().try_into().unwrap_or(0));
     let mut entry_lengths = Vec::with_capacity(samples.capacity());
-    let add_sample = |RemoteWriteEntry { bytes, labels, kind, time_ms }: RemoteWriteEntry<'_>| {
+    let mut add_sample = |RemoteWriteEntry { bytes, labels, kind, time_ms }: RemoteWriteEntry<'_>| {
         entry_lengths.push(bytes.len());
         samples.push(OutgoingSample {
             id: 0,
@@ -111,7 +111,9 @@ fn decode_samples(
     };
 
     let mut message = if is_chunk {
-        remote_write::parse_entries(body)?.into_iter().for_each(add_sample);
+        for entry in remote_write::parse_entries(body)? {
+            add_sample(entry);
+        }
         content.slice_ref(body)
     } else {
         let mut message = Vec::new();

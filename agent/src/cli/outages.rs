@@ -33,7 +33,13 @@ use crate::node::watermark_file::{self, WatermarkFile};
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
-    /// Read the history from this spool directory (`spool.dir` in the topology); also works if the agent is stopped
+    /// The agent or consumer to query, on this host or another one
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["dir", "url"])]
+    node: Option<String>,
+    /// The topology file
+    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
+    topology: PathBuf,
+    /// Read the history from this spool directory (`spool.dir` in the topology); also works if the node is stopped
     #[arg(long, value_name = "DIR", conflicts_with = "url")]
     dir: Option<PathBuf>,
     /// The node's HTTP address [default: the local node, or its spool if it is stopped]
@@ -100,7 +106,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
     let since = Clock::system().now() - arguments.since.unwrap_or(Duration::MAX);
     let mut history = match &arguments.dir {
         Some(dir) => OutageHistory::read_from_spool(dir)?,
-        None => OutageHistory::fetch(arguments.url.as_deref(), &arguments.tls)?,
+        None => OutageHistory::fetch(arguments)?,
     };
     history.remove_events_before(since);
 
@@ -118,7 +124,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
 }
 
 impl OutageHistory {
-    fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
+    pub(super) fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = ReadOnlySpool::open(dir)?;
         let losses = spool.losses()?;
         let json = fs::read(dir.join(watermark_file::FILE_NAME)).unwrap_or_default();
@@ -153,16 +159,21 @@ impl OutageHistory {
         }
     }
 
-    /// Queries the node at `url`, or the local node. Falls back to the local spools if the local node does not respond.
-    fn fetch(url: Option<&str>, tls: &TlsArguments) -> anyhow::Result<Self> {
-        let topology = Path::new(DEFAULT_TOPOLOGY_FILE);
-        let query_error = match NodeStatusSource::select(url, topology, tls).fetch_status() {
+    /// Queries the selected node. Falls back to the spool if the node is on this host and does not respond.
+    fn fetch(arguments: &OutagesArguments) -> Result<Self, CliError> {
+        let OutagesArguments { node, topology, url, tls, .. } = arguments;
+        let source = NodeStatusSource::select(url.as_deref(), node.as_deref(), topology, tls)?;
+        let query_error = match source.fetch_status() {
             Ok(status) => return Ok(Self::from_status(status)),
-            Err(error) if url.is_some() => return Err(error),
             Err(error) => error,
         };
-        Self::read_from_local_spools(topology)
-            .map_err(|error| anyhow!("{query_error:#}; {error:#}; specify one with --dir"))
+
+        let history = match &source.named_dir {
+            Some(dir) => Self::read_from_spool(dir),
+            None if url.is_some() || node.is_some() => return Err(query_error.into()),
+            None => Self::read_from_local_spools(topology),
+        };
+        Ok(history.map_err(|error| anyhow!("{query_error:#}; {error:#}; specify a spool with --dir"))?)
     }
 
     /// Reads the spools of the local nodes of `topology`. If there are none, reads the spools in [`STATE_ROOT_DIR`].

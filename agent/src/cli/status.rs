@@ -42,9 +42,11 @@ pub(super) struct StatusArguments {
     /// from peers for unreachable nodes
     #[arg(short, long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_TOPOLOGY_FILE)]
     topology: Option<PathBuf>,
-    /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens at the default address, the only node on
-    /// this host. Use https:// for TLS. With
-    /// `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
+    /// Show only this agent or consumer of the topology, on this host or another one
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["url", "site", "timeout"])]
+    node: Option<String>,
+    /// The node's HTTP address; defaults to 127.0.0.1:9613, or else to the only node on this host. Use https:// for TLS.
+    /// With `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,
     /// With `-t`, treat a node as unreachable if it does not respond within this time
@@ -73,19 +75,17 @@ pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
         return NagiosResult::new(NagiosState::Unknown, format_args!("{error:#}"));
     }
 
-    if arguments.topology.is_none() && arguments.site.is_none() {
-        return nagios_check_for_node(&arguments.single_node(), &arguments.tls);
-    }
-
-    let topology = arguments
-        .topology
-        .as_deref()
-        .unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
-    match fetch_mesh_status(topology, arguments) {
-        Ok(mesh) => match &arguments.site {
+    let result = if arguments.shows_mesh() {
+        fetch_mesh_status(arguments).map(|mesh| match &arguments.site {
             Some(site) => NagiosResult::for_site(&mesh.overview, site),
             None => NagiosResult::from_overview(&mesh.overview),
-        },
+        })
+    } else {
+        arguments.single_node().map(|source| nagios_check_for_node(&source))
+    };
+
+    match result {
+        Ok(result) => result,
         Err(CliError::InvalidTopology(errors)) => {
             NagiosResult::new(NagiosState::Unknown, errors.lines().next().unwrap_or_default())
         }
@@ -94,7 +94,7 @@ pub(super) fn run_nagios_check(arguments: &StatusArguments) -> NagiosResult {
 }
 
 /// Returns the result of `--check` for one node.
-fn nagios_check_for_node(source: &NodeStatusSource<'_>, tls: &TlsArguments) -> NagiosResult {
+fn nagios_check_for_node(source: &NodeStatusSource) -> NagiosResult {
     match source.fetch_status() {
         Ok(node) => {
             let target = format!("{} {}", node.kind, node.name);
@@ -106,7 +106,7 @@ fn nagios_check_for_node(source: &NodeStatusSource<'_>, tls: &TlsArguments) -> N
         }
         Err(error) => {
             // An invalid URL says nothing about the node.
-            let is_valid_url = endpoint_url(&tls.url_with_scheme(&source.url), "").is_ok();
+            let is_valid_url = endpoint_url(&source.url, "").is_ok();
             let state = if (error.is::<NodeQueryError>() && is_valid_url) || error.is::<NodeStoppedError>() {
                 NagiosState::Critical
             } else {
@@ -118,13 +118,17 @@ fn nagios_check_for_node(source: &NodeStatusSource<'_>, tls: &TlsArguments) -> N
 }
 
 impl StatusArguments {
-    /// The node to query when no topology is given.
-    fn single_node(&self) -> NodeStatusSource<'_> {
-        NodeStatusSource::select(
-            self.url.last().map(String::as_str),
-            Path::new(DEFAULT_TOPOLOGY_FILE),
-            &self.tls,
-        )
+    fn shows_mesh(&self) -> bool {
+        self.node.is_none() && (self.topology.is_some() || self.site.is_some())
+    }
+
+    fn topology_file(&self) -> &Path {
+        self.topology.as_deref().unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE))
+    }
+
+    fn single_node(&self) -> Result<NodeStatusSource, CliError> {
+        let url = self.url.last().map(String::as_str);
+        NodeStatusSource::select(url, self.node.as_deref(), self.topology_file(), &self.tls)
     }
 }
 
@@ -159,15 +163,15 @@ fn fetch_and_render_status(
 ) -> Result<String, CliError> {
     let max_rows = if arguments.watch { screen.usable_rows() } else { None };
 
-    if let Some(topology) = &arguments.topology {
-        let mesh = fetch_mesh_status(topology, arguments)?;
+    if arguments.shows_mesh() {
+        let mesh = fetch_mesh_status(arguments)?;
         if arguments.json {
             return Ok(serde_json::to_string_pretty(&mesh)? + "\n");
         }
         return Ok(mesh.render(screen, max_rows));
     }
 
-    let source = arguments.single_node();
+    let source = arguments.single_node()?;
     if arguments.json {
         return Ok(source.fetch_status_json()?);
     }
@@ -176,7 +180,8 @@ fn fetch_and_render_status(
 }
 
 /// Queries all nodes in a mesh.
-fn fetch_mesh_status(topology: &Path, arguments: &StatusArguments) -> Result<MeshStatus, CliError> {
+fn fetch_mesh_status(arguments: &StatusArguments) -> Result<MeshStatus, CliError> {
+    let topology = arguments.topology_file();
     let mesh = load_topology(topology)?;
     let roster = mesh.roster();
 

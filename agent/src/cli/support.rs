@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use forwarder::Clock;
 use metrics::RELEASE;
@@ -35,8 +35,10 @@ pub(super) struct SupportBundleArguments {
     /// The topology file
     #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
     topology: PathBuf,
-    /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens at the default address, the only node on
-    /// this host
+    /// The node name, if this host has several nodes
+    #[arg(long, value_name = "NAME", conflicts_with = "url")]
+    node: Option<String>,
+    /// The node's HTTP address; defaults to 127.0.0.1:9613, or else to the only node on this host
     #[arg(long)]
     url: Option<String>,
     #[command(flatten)]
@@ -44,11 +46,17 @@ pub(super) struct SupportBundleArguments {
 }
 
 pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
-    let SupportBundleArguments { output, topology, url, tls } = arguments;
+    let SupportBundleArguments { output, topology, node, url, tls } = arguments;
     let now = Clock::system().now();
 
     let topology_text = Topology::read_text(topology).map_err(anyhow::Error::from);
-    let source = NodeStatusSource::select(url.as_deref(), topology, tls);
+    let source = NodeStatusSource::select(url.as_deref(), node.as_deref(), topology, tls)?;
+    // The log and the topology would be those of the wrong host.
+    if let Some(name) = node
+        && source.named_dir.is_none()
+    {
+        return Err(anyhow!("{name} is not on this host; run the command on its host").into());
+    }
     let url = &source.url;
     let raw_status = fetch_status_json(&source);
     let metrics = source.fetch_page("metrics");
@@ -82,7 +90,7 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
             Ok(format!("packetboat {RELEASE} on {}, at {} UTC\n", describe_system(), format_date_time(now))),
         ),
         ("status", status_page.with_context(|| format!("no status from {url}"))),
-        ("outages", render_outages(status, topology, &redactor)),
+        ("outages", render_outages(status, &source, topology, &redactor)),
         ("topology", render_redacted_topology(topology_text)),
         ("log", read_redacted_journal(&redactor)),
         ("status.json", status_json),
@@ -117,16 +125,22 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
     Ok(())
 }
 
-fn fetch_status_json(source: &NodeStatusSource<'_>) -> Result<Value> {
+fn fetch_status_json(source: &NodeStatusSource) -> Result<Value> {
     let response = source.fetch_status_json()?;
     Ok(serde_json::from_str(&response)?)
 }
 
 /// Renders the outage history from the status, or from the local spools if there is no status.
-fn render_outages(status: Option<NodeStatus>, topology: &Path, redactor: &Redactor) -> Result<String> {
-    let history = match status {
-        Some(status) => OutageHistory::from_status(status),
-        None => OutageHistory::read_from_local_spools(topology)?,
+fn render_outages(
+    status: Option<NodeStatus>,
+    source: &NodeStatusSource,
+    topology: &Path,
+    redactor: &Redactor,
+) -> Result<String> {
+    let history = match (status, &source.named_dir) {
+        (Some(status), _) => OutageHistory::from_status(status),
+        (None, Some(dir)) => OutageHistory::read_from_spool(dir)?,
+        (None, None) => OutageHistory::read_from_local_spools(topology)?,
     };
 
     let page = history.render(&TerminalCapabilities::default());

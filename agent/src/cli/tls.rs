@@ -11,7 +11,8 @@ use topology::model::{TlsClientSettings, TlsIdentityFiles};
 /// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
 pub(super) struct TlsArguments {
-    /// The CA certificates to trust (PEM); defaults to the system trust store, or to the topology's for `status -t` and `audit`
+    /// The CA certificates to trust (PEM); defaults to the topology's if the address is from there, and otherwise to the
+    /// system trust store
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The client certificate for mTLS (PEM)

@@ -14,7 +14,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use ::topology::Mesh;
 use ::topology::starter::is_packaged_example;
 use clap::{Args, Subcommand};
 use forwarder::humanize::format_count;
@@ -56,8 +55,8 @@ pub(super) enum TopologyCommand {
 pub(super) struct TopologyCheckArguments {
     #[command(flatten)]
     topology: TopologyFileArguments,
-    /// Also check that this agent or consumer can run on this host: files, ports, disk space and upstream connections.
-    /// NAME defaults to the only node on this host
+    /// Also check that this agent or consumer can run on this host: files, ports, disk space, upstream connections
+    /// and graphite-web. NAME defaults to the only node on this host
     #[arg(long, value_name = "NAME")]
     node: Option<Option<String>>,
 }
@@ -78,15 +77,6 @@ impl TopologyFileArguments {
             Some(path) => path,
             None => &DEFAULT_FILE,
         }
-    }
-
-    /// Fails unless `mesh` has an agent or a consumer of that name.
-    fn require_node(&self, mesh: &Mesh, name: &str) -> Result<(), CliError> {
-        if mesh.consumer(name).is_err() {
-            mesh.agent(name)
-                .map_err(|error| CliError::no_such_node(self.path(), &error))?;
-        }
-        Ok(())
     }
 }
 
@@ -135,10 +125,10 @@ fn check_topology(
     let file = topology.path();
     let mesh = load_topology(file)?;
     let local_node = match node {
-        Some(Some(name)) => {
-            topology.require_node(&mesh, name)?;
-            mesh.nodes().find(|candidate| candidate.name == name)
-        }
+        Some(Some(name)) => Some(
+            mesh.node(name)
+                .map_err(|error| CliError::no_such_node(file, &error))?,
+        ),
         Some(None) => Some(find_only_node(&mesh)?),
         None => None,
     };

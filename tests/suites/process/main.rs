@@ -20,6 +20,7 @@ mod malformed_input;
 mod manual;
 mod mimir;
 mod misbehaving_clients;
+mod node_selection;
 mod outages;
 mod peer_monitoring;
 mod peer_restarts;

@@ -3,10 +3,21 @@
 use std::error::Error;
 use std::fmt;
 
-use super::{Agent, Consumer, Mesh};
+use super::{Agent, Consumer, Mesh, NodeSettingsRef};
 use crate::names::{closest_match, escape_for_message};
 
 impl Mesh {
+    /// The agent or consumer of that name.
+    ///
+    /// # Errors
+    ///
+    /// The error suggests a similar name, or lists the known ones.
+    pub fn node(&self, name: &str) -> Result<NodeSettingsRef<'_>, UnknownNodeError> {
+        self.nodes()
+            .find(|node| node.name == name)
+            .ok_or_else(|| UnknownNodeError::new("node", name, self.nodes().map(|node| node.name).collect()))
+    }
+
     /// The agent of that name.
     ///
     /// # Errors

@@ -1,24 +1,26 @@
-//! Fetches the status of one node: the node at `--url`, or the only node on this host.
+//! Fetches the status of one node: the node at `--url`, the one that `--node` names, or the only one on this host.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use forwarder::tls::LazyTlsCredentials;
+use serde_json::Value;
 use status::NodeStatus;
 use status::survey::fetch::{NodeHttpFetcher, NodeQueryTimeouts};
-use topology::Topology;
-use topology::model::ListenProtocol;
+use status::survey::mesh_client::reachable_http_url;
+use topology::model::{ListenProtocol, NodeSettingsRef, TlsClientSettings};
+use topology::{Mesh, Topology};
 
 use crate::cli::control::query_agent;
-use crate::cli::local_node::{find_local_nodes, local_address, node_dir};
-use crate::cli::query;
+use crate::cli::local_node::{find_local_nodes, is_local_node, local_address, node_dir};
 use crate::cli::tls::TlsArguments;
+use crate::cli::{CliError, load_topology, query};
 use crate::node::control::ControlRequest;
 
 /// The HTTP address of a node in a default package installation.
-const DEFAULT_URL: &str = "127.0.0.1:9613";
+const DEFAULT_ADDRESS: &str = "127.0.0.1:9613";
 /// Response timeout when querying a single node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,36 +29,82 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("no node is running with the directory {}; start it, or pass --url", .0.display())]
 pub(super) struct NodeStoppedError(PathBuf);
 
-pub(in crate::cli) struct NodeStatusSource<'a> {
+pub(in crate::cli) struct NodeStatusSource {
     pub(in crate::cli) url: String,
+    /// The directory of the node that `--node` names, if it is on this host.
+    pub(in crate::cli) named_dir: Option<PathBuf>,
+    /// The name from `--node`. Another node may be listening on its address.
+    expected_name: Option<String>,
     /// The directory of a local node without an `http` listener, whose control socket replaces `url`.
     control_dir: Option<PathBuf>,
-    tls: &'a TlsArguments,
+    tls: TlsClientSettings,
 }
 
-impl<'a> NodeStatusSource<'a> {
-    /// Selects the node at `url`, or else the node at the default address, or else the only local node of `topology`.
-    pub(in crate::cli) fn select(url: Option<&str>, topology: &Path, tls: &'a TlsArguments) -> Self {
+impl NodeStatusSource {
+    /// Selects the node at `url`, or the node `name` of `topology`. Without either, it selects the node at the default
+    /// address, or else the only local node of `topology`.
+    pub(in crate::cli) fn select(
+        url: Option<&str>,
+        name: Option<&str>,
+        topology: &Path,
+        tls: &TlsArguments,
+    ) -> Result<Self, CliError> {
         let mut source = Self {
-            url: url.unwrap_or(DEFAULT_URL).to_owned(),
+            url: tls.single_node_url(url.unwrap_or(DEFAULT_ADDRESS))?,
+            named_dir: None,
+            expected_name: name.map(str::to_owned),
             control_dir: None,
-            tls,
+            tls: tls.client_config(),
         };
-        if url.is_some() || tls.has_files() {
-            return source;
+
+        if let Some(name) = name {
+            let mesh = load_topology(topology)?;
+            let node = mesh
+                .node(name)
+                .map_err(|error| CliError::no_such_node(topology, &error))?;
+            source.select_named_node(&mesh, node, tls)?;
+        } else if url.is_none()
+            && !tls.has_files()
+            && let Ok(mesh) = Topology::load(topology)
+            && let [node] = find_local_nodes(&mesh)[..]
+            && !is_default_address_in_use()
+        {
+            source.select_local_node(node);
+        }
+        Ok(source)
+    }
+
+    fn select_named_node(
+        &mut self,
+        mesh: &Mesh,
+        node: NodeSettingsRef<'_>,
+        tls: &TlsArguments,
+    ) -> Result<()> {
+        let is_local = is_local_node(node);
+        if is_local {
+            self.named_dir = Some(node_dir(node));
+        }
+        if is_local && !tls.has_files() {
+            self.select_local_node(node);
+            return Ok(());
         }
 
-        if let Ok(mesh) = Topology::load(topology)
-            && let [node] = find_local_nodes(&mesh)[..]
-        {
-            match local_address(node, ListenProtocol::Status) {
-                Some(address) if address.to_string() == DEFAULT_URL => {}
-                _ if is_default_address_in_use() => {}
-                Some(address) => source.url = address.to_string(),
-                None => source.control_dir = Some(node_dir(node)),
-            }
+        let roster = mesh.roster();
+        let member = roster.members.iter().find(|member| member.name == node.name);
+        self.url = member
+            .and_then(|member| reachable_http_url(member, tls.has_files(), is_local))
+            .with_context(|| {
+                format!("{} has no HTTP listener for other hosts; run the command on its host", node.name)
+            })?;
+        self.tls = tls.client_config_for_mesh(mesh);
+        Ok(())
+    }
+
+    fn select_local_node(&mut self, node: NodeSettingsRef<'_>) {
+        match local_address(node, ListenProtocol::Status) {
+            Some(address) => self.url = format!("http://{address}"),
+            None => self.control_dir = Some(node_dir(node)),
         }
-        source
     }
 
     pub(in crate::cli) fn fetch_status(&self) -> Result<NodeStatus> {
@@ -65,33 +113,39 @@ impl<'a> NodeStatusSource<'a> {
     }
 
     pub(in crate::cli) fn fetch_status_json(&self) -> Result<String> {
-        let Some(dir) = &self.control_dir else {
-            return self.fetch_page("status.json");
+        let json = match &self.control_dir {
+            Some(dir) => match query_agent::<Value>(dir, &ControlRequest::Status)? {
+                Some(status) => format!("{status}\n"),
+                None => return Err(NodeStoppedError(dir.clone()).into()),
+            },
+            None => self.fetch_page("status.json")?,
         };
-        match query_agent::<serde_json::Value>(dir, &ControlRequest::Status)? {
-            Some(status) => Ok(format!("{status}\n")),
-            None => Err(NodeStoppedError(dir.clone()).into()),
+
+        if let Some(name) = &self.expected_name {
+            let status: Value = serde_json::from_str(&json).unwrap_or_default();
+            ensure!(
+                status["name"] == **name,
+                "another program than {name} responds at {}; check that {name} is running with this topology",
+                self.url
+            );
         }
+        Ok(json)
     }
 
     /// Fetches the HTTP endpoint `page`.
     pub(in crate::cli) fn fetch_page(&self, page: &str) -> Result<String> {
-        anyhow::ensure!(
-            self.control_dir.is_none(),
-            "the node has no `http` listener; add one, or pass --url"
-        );
+        ensure!(self.control_dir.is_none(), "the node has no `http` listener; add one, or pass --url");
 
         let fetcher = NodeHttpFetcher::new(
             NodeQueryTimeouts { liveness: RESPONSE_TIMEOUT, response: RESPONSE_TIMEOUT },
-            LazyTlsCredentials::new(self.tls.client_config()),
+            LazyTlsCredentials::new(self.tls.clone()),
         );
-        let url = self.tls.single_node_url(&self.url)?;
-        Ok(query::block_on(fetcher.fetch(&url, page))??)
+        Ok(query::block_on(fetcher.fetch(&self.url, page))??)
     }
 }
 
 fn is_default_address_in_use() -> bool {
-    DEFAULT_URL
+    DEFAULT_ADDRESS
         .parse()
         .is_ok_and(|address| TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT).is_ok())
 }

@@ -45,7 +45,8 @@ fn parse_node_url_override(text: &str) -> Result<(String, HttpUrl), String> {
 pub(super) fn run(arguments: &ScrapeTargetsArguments) -> Result<(), CliError> {
     let mesh = load_topology(arguments.topology.path())?;
     for name in arguments.url.iter().map(|(name, _)| name).chain(&arguments.except) {
-        arguments.topology.require_node(&mesh, name)?;
+        mesh.node(name)
+            .map_err(|error| CliError::no_such_node(arguments.topology.path(), &error))?;
     }
 
     let text = serde_json::to_string_pretty(&build_target_groups(&mesh, arguments)?)? + "\n";

@@ -237,6 +237,15 @@ pub(super) fn loopback_only_error() -> NodeQueryError {
     NodeQueryError::new(NodeQueryErrorKind::NotExposed, "it listens on loopback only, on another machine")
 }
 
+/// The URL at which a command reaches `member`, or `None` if it has no listener that the command can reach.
+pub fn reachable_http_url(member: &RosterMember, prefers_tls: bool, is_same_machine: bool) -> Option<String> {
+    let address = select_node_http_url(member, prefers_tls, is_same_machine)?;
+    if address.is_loopback && !is_same_machine {
+        return None;
+    }
+    Some(address.url)
+}
+
 /// The HTTP address of `member`. Uses the TLS listener if the caller prefers it or cannot reach the plain one.
 fn select_node_http_url(
     member: &RosterMember,

@@ -3,6 +3,9 @@
 //! A server must know a login before its client uses it, and a reader must know a site before it accepts that site's
 //! metrics. The brokers therefore come first, and every node follows the agents that it connects to and the readers of
 //! the brokers that it sends to.
+//!
+//! A package upgrade follows the metrics instead, whichever side opens the connection: a new reader can ask an old sender
+//! for more than it does safely.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -24,10 +27,52 @@ const HOST_SCRIPT_FILE: &str = "rollout.host";
 /// A copy of the topology file, with which the script detects that the bundles are outdated.
 const TOPOLOGY_COPY_FILE: &str = "rollout.topology";
 
-/// Returns the names of the nodes in stages. The nodes on one host are in the same stage.
+/// Returns the names of the nodes in the stages in which they get their bundles.
 pub(super) fn node_stages(mesh: &Mesh) -> Vec<Vec<&str>> {
-    let machines: HashMap<_, _> = mesh.nodes().map(|node| (node.name, machine(node))).collect();
+    let readers = readers_by_source(mesh);
+    let is_broker = |name: &str| mesh.brokers.iter().any(|broker| broker.name == name);
 
+    let mut pairs = Vec::new();
+    for node in mesh.nodes() {
+        for connection in node.outbound_connections() {
+            for server in connection.remote_nodes {
+                if !is_broker(server) {
+                    pairs.push((server, node.name));
+                } else if let Some(readers) = readers.get(server)
+                    && !readers.contains(&node.name)
+                {
+                    pairs.extend(readers.iter().map(|&reader| (reader, node.name)));
+                }
+            }
+        }
+    }
+    sort_into_stages(mesh, &pairs)
+}
+
+/// Returns the names of the nodes in the stages in which they are upgraded.
+fn upgrade_stages(mesh: &Mesh) -> Vec<Vec<&str>> {
+    let readers = readers_by_source(mesh);
+    let is_broker = |name: &str| mesh.brokers.iter().any(|broker| broker.name == name);
+    let readers_of = |source: &str| readers.get(source).into_iter().flatten().copied();
+
+    let mut pairs = Vec::new();
+    for agent in &mesh.agents {
+        let sender = agent.name.as_str();
+        pairs.extend(readers_of(sender).map(|reader| (sender, reader)));
+
+        for next_hop in agent.forward.iter().flat_map(|link| &link.to) {
+            if is_broker(next_hop) {
+                pairs.extend(readers_of(next_hop).map(|reader| (sender, reader)));
+            } else {
+                pairs.push((sender, next_hop.as_str()));
+            }
+        }
+    }
+    sort_into_stages(mesh, &pairs)
+}
+
+/// Returns the nodes that collect from each broker or agent.
+fn readers_by_source(mesh: &Mesh) -> HashMap<&str, Vec<&str>> {
     let mut readers = HashMap::<&str, Vec<&str>>::new();
     for agent in &mesh.agents {
         for link in &agent.collect {
@@ -37,25 +82,21 @@ pub(super) fn node_stages(mesh: &Mesh) -> Vec<Vec<&str>> {
     for consumer in &mesh.consumers {
         readers.entry(&consumer.from).or_default().push(&consumer.name);
     }
+    readers
+}
+
+/// Sorts the nodes so that the first of each pair precedes the second. The nodes on one host are in the same stage.
+fn sort_into_stages<'m>(mesh: &'m Mesh, pairs: &[(&str, &str)]) -> Vec<Vec<&'m str>> {
+    let machines: HashMap<_, _> = mesh.nodes().map(|node| (node.name, machine(node))).collect();
 
     // For each machine that has no stage yet, the machines that must come first.
-    let mut waiting = BTreeMap::<_, BTreeSet<_>>::new();
-    for node in mesh.nodes() {
-        let predecessors = waiting.entry(&machines[node.name]).or_default();
-        for server in node
-            .outbound_connections()
-            .into_iter()
-            .flat_map(|connection| connection.remote_nodes)
+    let mut waiting: BTreeMap<_, _> = machines.values().map(|machine| (machine, BTreeSet::new())).collect();
+    for (first, second) in pairs {
+        if let (Some(first), Some(second)) = (machines.get(first), machines.get(second))
+            && first != second
         {
-            if let Some(machine) = machines.get(server) {
-                predecessors.insert(machine);
-            } else if let Some(readers) = readers.get(server)
-                && !readers.contains(&node.name)
-            {
-                predecessors.extend(readers.iter().map(|reader| &machines[reader]));
-            }
+            waiting.entry(second).or_default().insert(first);
         }
-        predecessors.remove(&machines[node.name]);
     }
 
     let mut stages = Vec::new();
@@ -163,6 +204,15 @@ pub(super) fn write_script(
         dir.write(TOPOLOGY_COPY_FILE, &std::fs::read(topology_file)?)?;
     }
 
+    let mut upgrade_order = Vec::new();
+    for name in upgrade_stages(mesh).concat() {
+        if let Some(host) = machine(mesh.node(name)?)
+            && !upgrade_order.contains(&host)
+        {
+            upgrade_order.push(host);
+        }
+    }
+
     let all_hosts: Vec<&str> = all_hosts.into_iter().collect();
     let new_defaults = topology::plan::describe_new_defaults(mesh).join("\n");
     let script = SCRIPT_TEMPLATE
@@ -170,6 +220,7 @@ pub(super) fn write_script(
         .replace("@VERSION@", env!("CARGO_PKG_VERSION"))
         .replace("@NEW_DEFAULTS@", &ShellWord::new(&new_defaults).to_string())
         .replace("@HOSTS@", &all_hosts.join(" "))
+        .replace("@UPGRADE_ORDER@", &upgrade_order.join(" "))
         .replace("@DATABASES@", &Vec::from_iter(databases).join(" "))
         .replace("@MANUAL_ARCHIVES@", &manual_archives.join(" "))
         .replace("@TOPOLOGY@", &ShellWord::from_path(&std::path::absolute(topology_file)?).to_string());
@@ -189,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_and_readers_come_before_their_senders() {
+    fn bundles_go_to_servers_and_readers_first_and_upgrades_to_senders() {
         let mesh = Topology::parse(
             "mesh: m
 x-hub: &hub { open: true, listen: { stomp: 0.0.0.0:61613 } }
@@ -205,5 +256,6 @@ consumers:
         .unwrap();
 
         assert_eq!(node_stages(&mesh), [&["dmz", "c1", "c2"][..], &["hub"], &["site"]]);
+        assert_eq!(upgrade_stages(&mesh), [&["site", "dmz"][..], &["hub"], &["c1", "c2"]]);
     }
 }

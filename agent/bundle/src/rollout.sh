@@ -24,6 +24,7 @@ bundle_version=@VERSION@
 # shellcheck disable=SC2016
 new_defaults=@NEW_DEFAULTS@
 known_hosts='@HOSTS@'
+upgrade_order='@UPGRADE_ORDER@'
 manual_archives='@MANUAL_ARCHIVES@'
 databases='@DATABASES@'
 selected_hosts='' skipped_hosts='' failed_hosts='' refusing_hosts='' pending_archives='' checked_archives='' changed_logins=''
@@ -179,7 +180,9 @@ check_hosts() {
 
 # Senders go first, because a new consumer can ask an old site for more than it does safely.
 upgrade_hosts() {
-    sort -s -k 1,1nr "$work/upgrades" >"$work/steps"
+    for host in $upgrade_order; do
+        grep -F " nodes $host " "$work/upgrades" || true
+    done >"$work/steps"
     while read -r stage kind host servers archives <&3; do
         echo "==> $host: upgrade"
         on_host upgrade "$node_options" ||

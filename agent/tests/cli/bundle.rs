@@ -165,6 +165,23 @@ fn an_upgrade_begins_at_the_sites_and_stops_at_the_first_unhealthy_host() {
 }
 
 #[test]
+fn an_upgrade_reaches_a_site_before_the_hub_that_collects_from_it() {
+    let workstation = Workstation::new();
+    let topology = "mesh: m
+agents:
+  hub: { host: hub, collect: site, forward: { name: db, to: 'graphite://db' } }
+  site: { host: site, open: true, listen: { stomp: 0.0.0.0:61613 } }";
+    fs::write(workstation.0.path().join("topology.yaml"), topology).unwrap();
+
+    workstation.assert_run(
+        "rm -r bundles; packetboat bundle create; printf 'version: 0.6.0\\npackage: 9.0.0\\n' | tee hub.check >site.check; \
+         bundles/rollout --package new.deb",
+        true,
+        "upgrade:site upgrade:hub install:site install:hub",
+    );
+}
+
+#[test]
 fn a_bare_check_does_not_pass_over_the_topology_in_the_current_directory() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("topology.yaml"), "mesh: m\nagnets: {}").unwrap();

@@ -91,6 +91,7 @@ use std::path::Path;
 
 use md5::{Digest as _, Md5};
 
+pub use check::addresses::BrokerUrl;
 pub use diagnostic::{InvalidTopologyError, TopologyDiagnostic};
 pub use model::{Mesh, UnknownNodeError};
 
@@ -164,6 +165,15 @@ fn parse_and_validate(text: &str) -> Result<Mesh, Vec<TopologyDiagnostic>> {
 /// Returns a message with the problem and its remedy.
 pub fn parse_host_and_port(text: &str) -> Result<(String, Option<u16>), String> {
     Ok(check::addresses::parse_host_and_port(text)?)
+}
+
+/// Parses `stomp://HOST[:PORT]` or `stomp+tls://HOST[:PORT]`, as in a topology.
+///
+/// # Errors
+///
+/// Returns a message with the problem and its remedy.
+pub fn parse_broker_url(text: &str) -> Result<BrokerUrl, String> {
+    Ok(check::addresses::parse_broker_url(text)?)
 }
 
 /// Hashes a topology so that two files can be compared. Ignores line endings, empty lines and comment-only lines.

@@ -15,6 +15,7 @@ use forwarder::{Clock, RoundedDuration};
 use line::{RejectionReason, ValidatedLines};
 use rustix::fs::{FileType, fstat};
 use tokio::time::timeout;
+use topology::BrokerUrl;
 use topology::model::{Endpoint, StompUpstream};
 
 use crate::cli::emit::producer::EmitStompSession;
@@ -38,8 +39,9 @@ pub(super) struct EmitArguments {
     /// The metric value, as a decimal number
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
-    /// The agent or broker to send to; the default port is 61613, or 61614 over TLS
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1", value_parser = parse_address)]
+    /// The agent or broker to send to: HOST:PORT, stomp://HOST:PORT or stomp+tls://HOST:PORT. The port defaults to
+    /// 61613, or 61614 over TLS
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = parse_address)]
     to: EmitTargetAddress,
     /// Connect over TLS; implied by `--ca` and `--cert`
     #[arg(long)]
@@ -62,7 +64,7 @@ pub(super) struct EmitArguments {
     #[arg(long, value_name = "FILE", requires = "login")]
     passcode_file: Option<PathBuf>,
     /// Timeout for the whole command; with `-`, the timeout for connecting and for each receipt
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = topology::mistyped::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = topology::mistyped::parse_duration)]
     timeout: Duration,
 }
 
@@ -124,6 +126,12 @@ async fn emit(
     clock: &Clock,
     input: impl io::Read + Send + 'static,
 ) -> Result<Option<String>, EmitError> {
+    if args.has_tls_options() && !args.is_tls() {
+        return Err(EmitError::Usage(
+            "stomp:// does not use TLS; use stomp+tls://, or remove the TLS options",
+        ));
+    }
+
     match (args.name.as_str(), args.value.as_deref()) {
         ("-", None) => {
             let producer = args.connect().await?;
@@ -203,6 +211,10 @@ impl EmitArguments {
     }
 
     fn is_tls(&self) -> bool {
+        self.to.is_tls.unwrap_or(self.has_tls_options())
+    }
+
+    fn has_tls_options(&self) -> bool {
         self.tls || self.tls_files.has_files()
     }
 
@@ -237,12 +249,23 @@ impl EmitArguments {
 struct EmitTargetAddress {
     host: String,
     port: Option<u16>,
+    /// `None` without a scheme.
+    is_tls: Option<bool>,
 }
 
-/// Parses `HOST`, `HOST:PORT`, `[IPV6]` and `[IPV6]:PORT`.
+/// Parses a broker URL, or a host with an optional port.
 fn parse_address(text: &str) -> Result<EmitTargetAddress, String> {
+    if text.contains("://") {
+        let BrokerUrl { endpoint, is_tls } = topology::parse_broker_url(text)?;
+        return Ok(EmitTargetAddress {
+            host: endpoint.host,
+            port: Some(endpoint.port),
+            is_tls: Some(is_tls),
+        });
+    }
+
     let (host, port) = topology::parse_host_and_port(text)?;
-    Ok(EmitTargetAddress { host, port })
+    Ok(EmitTargetAddress { host, port, is_tls: None })
 }
 
 fn parse_prefix(text: &str) -> Result<String, String> {

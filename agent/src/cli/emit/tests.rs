@@ -403,6 +403,15 @@ fn the_target_may_be_a_name_or_an_address_with_or_without_a_port() {
     check(&["--to", "mq1", "--ca", "/ca"], "mq1:61614");
     check(&["--to", "[::1]:5", "--tls"], "[::1]:5");
     check(&["--to", "[::1]"], "[::1]:61613");
+    check(&["--to", "stomp://mq1"], "mq1:61613");
+    check(&["--to", "stomp://[::1]:5"], "[::1]:5");
+    check(&["--to", "stomp+tls://mq1"], "mq1:61614");
+    assert!(parse_args(&["a", "1", "--to", "stomp+tls://mq1:5"]).unwrap().is_tls());
+    assert!(
+        parse_address("graphite://db")
+            .unwrap_err()
+            .contains("use stomp://HOST:PORT")
+    );
 
     for invalid in ["", ":1", "a:", "a:0", "a:b", "a:65536", "::1", "[::1", "[::1]5", "[]:1", "[::1]:"] {
         assert!(parse_address(invalid).is_err(), "{invalid:?}");

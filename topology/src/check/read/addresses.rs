@@ -16,9 +16,11 @@ const MAX_DNS_LABEL_BYTES: usize = 63;
 
 /// One of a broker's `urls`.
 #[derive(Debug)]
-pub(crate) struct BrokerUrl {
-    pub(crate) endpoint: Endpoint,
-    pub(crate) is_tls: bool,
+pub struct BrokerUrl {
+    /// The host and port.
+    pub endpoint: Endpoint,
+    /// Whether the scheme is `stomp+tls`.
+    pub is_tls: bool,
 }
 
 /// Parses `stomp://host[:port]` or `stomp+tls://host[:port]`.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow, ensure};
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use pipeline::delivery::{
@@ -265,11 +265,7 @@ impl CarbonDropPollState {
         }
 
         let Some(stale_caches) = caches_with_stale_counters(&series, &self.web.prefix) else {
-            let mut error = format!("graphite-web lacks the recent counters of {}.agents.*", self.web.prefix);
-            if !self.web.instances.is_empty() {
-                error += ", or 'instances' matches none of their names";
-            }
-            self.on_no_counters(error, now);
+            self.on_no_counters(describe_missing_counters(&self.web), now);
             return;
         };
 
@@ -318,6 +314,31 @@ impl CarbonDropPollState {
         self.missing_since
             .get_or_insert(now - STALE_COUNTER_THRESHOLD - POLL_INTERVAL);
     }
+}
+
+/// Queries graphite-web once, as a running node would.
+///
+/// # Errors
+///
+/// Fails unless the response has recent counters of carbon.
+pub async fn check_graphite_web(web: &GraphiteWebSettings) -> Result<()> {
+    let series = fetch_counter_series(web).await.map_err(|error| {
+        anyhow!("cannot be queried: {error}; check the address and the login in `graphite_web`")
+    })?;
+    ensure!(
+        caches_with_stale_counters(&series, &web.prefix).is_some(),
+        "{}; check `graphite_web`, or wait a minute if carbon has just started",
+        describe_missing_counters(web)
+    );
+    Ok(())
+}
+
+fn describe_missing_counters(web: &GraphiteWebSettings) -> String {
+    let mut text = format!("graphite-web lacks the recent counters of {}.agents.*", web.prefix);
+    if !web.instances.is_empty() {
+        text += ", or 'instances' matches none of their names";
+    }
+    text
 }
 
 async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApiSeries>> {

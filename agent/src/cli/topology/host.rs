@@ -1,5 +1,5 @@
 //! `packetboat topology check --node`: preflight checks for running a node on this host. Verifies that the node can
-//! read its files, bind its ports, write its spool, log in to its upstreams and use their reply queues.
+//! read its files, bind its ports, write its spool, log in to its upstreams, use their reply queues and query graphite-web.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -33,6 +33,7 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use socket2::Type;
 use spool::{disk_free_bytes, memory_file_system};
+use status::carbon::check_graphite_web;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -87,6 +88,7 @@ pub(in crate::cli) fn collect_check_outcomes(
     replaced_pid: Option<&str>,
 ) -> Result<Vec<CheckOutcome>> {
     let mut all_checks = build_host_checks(node, replaced_pid);
+    all_checks.extend(build_graphite_web_checks(node));
     all_checks.extend(build_reply_queue_checks(mesh, node));
     all_checks.extend(build_sender_verification_checks(mesh, node));
 
@@ -113,6 +115,8 @@ pub(in crate::cli) enum CheckKind {
     Upstream,
     #[strum(serialize = "upstream")]
     PollTarget,
+    #[strum(serialize = "reports")]
+    GraphiteWeb,
     #[strum(serialize = "reply queue")]
     ReplyQueue,
     #[strum(serialize = "senders")]
@@ -232,6 +236,29 @@ fn build_host_checks<'m>(node: NodeSettingsRef<'m>, replaced_pid: Option<&str>) 
             let result = check_upstream(server, endpoint.clone(), node.name, listeners);
             checks.push(PreflightCheck::new(kind, format!("{endpoint}{via_proxy} ({purpose})"), result));
         }
+    }
+    checks
+}
+
+/// Returns a check for each distinct `graphite_web` of `node`.
+fn build_graphite_web_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_>> {
+    let mut webs = Vec::new();
+    for connection in node.outbound_connections() {
+        if let OutboundServerSettings::Database(DatabaseUpstream::Graphite(graphite)) = connection.server
+            && let Some(web) = &graphite.web
+            && !webs.contains(&web)
+        {
+            webs.push(web);
+        }
+    }
+
+    let mut checks = Vec::new();
+    for web in webs {
+        let subject = format!("{} (graphite_web)", web.url.endpoint);
+        checks.push(PreflightCheck::new(CheckKind::GraphiteWeb, subject, async {
+            check_graphite_web(web).await?;
+            Ok("has carbon's recent counters".to_owned())
+        }));
     }
     checks
 }

@@ -296,6 +296,23 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
         &format!(", graphite_web: '{}', replay_window: off", web.url()),
     );
 
+    let check_graphite_web = |setting: &str| {
+        let file = mesh.file_path("check.yaml");
+        let link = format!("to: 'graphite://{}', graphite_web: {setting}", carbon.address());
+        let agent = format!("spool: {{ dir: '{}' }}, forward: {{ {link} }}", mesh.file_path("check"));
+        std::fs::write(&file, format!("mesh: m\nagents: {{ a: {{ {agent} }} }}")).unwrap();
+
+        let report = lossy_text(&run_packetboat(&["topology", "check", &file, "--node", "a"]).stdout);
+        let line = report.lines().find(|line| line.contains("(graphite_web)"));
+        line.unwrap_or(&report).starts_with("ok ")
+    };
+    poll_until(WAIT_TIMEOUT, "a passing check", || {
+        ok_if(check_graphite_web(&format!("'{}'", web.url())), ())
+    });
+    assert!(!check_graphite_web(&format!("'{}/wrong'", web.url())));
+    assert!(!check_graphite_web(&format!("{{ url: '{}', prefix: wrong }}", web.url())));
+    assert!(!check_graphite_web("'http://127.0.0.1:1'"));
+
     mesh.send_and_wait_for_acks(2000);
     for expected_text in ["droppedCreates is rising", "MAX_CREATES_PER_MINUTE", "packetboat replay"] {
         poll_until(WAIT_TIMEOUT, expected_text, || check_problem_reported(&mesh.consumers[0], expected_text));

@@ -34,8 +34,8 @@ enum Failure {
     Rejected,
     /// The next hop is down, or cannot be reached.
     Unavailable,
-    /// A poll target did not respond properly, which does not affect other metrics.
-    Poll,
+    /// A poll target or graphite-web did not respond properly, which does not prevent delivery.
+    Auxiliary,
 }
 
 /// Checks the nodes that will run and prints the results. Returns the warnings.
@@ -114,7 +114,7 @@ fn report_outcomes(outcomes: &[CheckOutcome], staged: &StagedCredentials) -> Vec
             {
                 continue;
             }
-            Some(Failure::Unavailable | Failure::Poll) => "down",
+            Some(Failure::Unavailable | Failure::Auxiliary) => "down",
             Some(_) => "FAULT",
         };
         report(staged.restore_paths(&outcome.format(label)));
@@ -175,7 +175,7 @@ fn classify_outcome(outcome: &CheckOutcome) -> Option<Failure> {
     Some(match outcome.kind {
         CheckKind::Spool | CheckKind::Listener => Failure::Host,
         CheckKind::Certificate | CheckKind::User => Failure::CredentialFile,
-        CheckKind::PollTarget => Failure::Poll,
+        CheckKind::PollTarget | CheckKind::GraphiteWeb => Failure::Auxiliary,
         CheckKind::Upstream | CheckKind::ReplyQueue | CheckKind::SenderVerification => {
             classify_connection_error(error)
         }

@@ -89,10 +89,18 @@ impl StagedCredentials {
     }
 
     fn redirect_database(&self, database: &mut DatabaseUpstream) {
-        if let DatabaseUpstream::Prometheus(upstream) = database {
-            self.redirect(&mut upstream.passcode_file);
-            self.redirect_proxy(upstream.proxy.as_deref_mut());
-            self.redirect_client(&mut upstream.tls);
+        match database {
+            DatabaseUpstream::Prometheus(upstream) => {
+                self.redirect(&mut upstream.passcode_file);
+                self.redirect_proxy(upstream.proxy.as_deref_mut());
+                self.redirect_client(&mut upstream.tls);
+            }
+            DatabaseUpstream::Graphite(upstream) => {
+                if let Some(web) = &mut upstream.web {
+                    self.redirect(&mut web.passcode_file);
+                    self.redirect_client(&mut web.tls);
+                }
+            }
         }
     }
 

@@ -10,14 +10,14 @@ use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
 use pipeline::delivery::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use status::NodeStatus;
-use status::losses::{format_date_time, format_time_range};
+use status::losses::format_date_time;
 use tokio::time::{Instant, sleep};
 use topology::model::AgentOrConsumer;
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry};
 use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::query::block_on;
-use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
+use crate::cli::replay_range::{ReplayRangeArguments, describe_replay_range, warn_and_wait_if_old};
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
 use crate::node::control::ControlRequest;
 
@@ -65,11 +65,7 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     };
     block_on(async {
         let id = query_agent_with_retry(&dir, &request).await?;
-        writeln!(
-            wrap::stdout(),
-            "replaying the deliveries of {} UTC",
-            format_time_range(period.first, period.last, "")
-        )?;
+        writeln!(wrap::stdout(), "{}", describe_replay_range(period))?;
 
         let replay = wait_for_replay(&dir, id, arguments.timeout).await?;
         report_replay_result(&replay)

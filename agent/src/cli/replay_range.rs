@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::time_argument::{TimeArgument, parse_time_argument, time_range};
+use crate::cli::time_argument::{TimeArgument, describe_time_range, parse_time_argument, time_range};
 
 /// A replay that goes back further may reach beyond whisper's finest archive.
 const OLD_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);
@@ -33,6 +33,11 @@ impl ReplayRangeArguments {
         let range = time_range(self.from, self.to, now)?;
         Ok(TimeRange { last: range.last.min(now), ..range })
     }
+}
+
+/// Says which metrics a replay selects. `spool export` has the same options, but selects by timestamp.
+pub(super) fn describe_replay_range(range: TimeRange) -> String {
+    format!("selecting by delivery time, not by timestamp: {}", describe_time_range(range))
 }
 
 /// Warns if a replay could damage rollups.

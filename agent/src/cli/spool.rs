@@ -1,6 +1,7 @@
-//! `packetboat spool`: inspects and modifies the spool of a running or stopped agent.
+//! `packetboat spool`: inspects and modifies the spool of a running or stopped node.
 
 mod change;
+mod discard;
 mod export;
 mod replay;
 mod selector;
@@ -12,13 +13,14 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
 use forwarder::humanize::{format_count, format_thousands};
-use forwarder::{Clock, WallTime};
-use spool::{DeadLetter, ReadOnlySpool};
+use forwarder::{Clock, RoundedDuration, WallTime};
+use spool::{DeadLetter, ReadOnlySpool, SpoolLinkReport};
 
 use crate::cli::CliError;
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
-use crate::cli::spool::change::{SpoolDiscardArguments, SpoolMoveArguments, SpoolRetryArguments};
+use crate::cli::spool::change::{SpoolMoveArguments, SpoolRetryArguments};
+use crate::cli::spool::discard::SpoolDiscardArguments;
 use crate::cli::spool::export::SpoolExportArguments;
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::cli::spool::selector::SpoolSelectorArguments;
@@ -27,19 +29,25 @@ use crate::cli::wrap;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolSubcommand {
-    /// Show the number of queued, delivered, held, set-aside, dropped and unacknowledged metrics per link
-    Status(SpoolSelectorArguments),
+    /// Show the number of waiting, delivered, unacknowledged, set-aside, held and dropped metrics per link
+    Status {
+        #[command(flatten)]
+        spool: SpoolSelectorArguments,
+        /// Print the links as a JSON array, with the keys of `spool.links` in `/status.json`
+        #[arg(long)]
+        json: bool,
+    },
     /// Verify the spool's counters and batch checksums; exits with 1 if there are errors
     Verify(SpoolSelectorArguments),
     /// Print or search the metrics in the spool, in Graphite plaintext format and oldest first
     Export(SpoolExportArguments),
     /// Retry set-aside (quarantined) batches now, without waiting for the next scheduled retry
     Retry(SpoolRetryArguments),
-    /// Resend the metrics delivered in a time range; requires `hold` on the link
+    /// Resend the held metrics that were delivered in a time range
     Replay(SpoolReplayArguments),
     /// Move the backlog of one link to another link
     Move(SpoolMoveArguments),
-    /// Delete set-aside or queued batches; their metrics count as dropped
+    /// Delete set-aside or waiting batches; their metrics count as dropped
     Discard(SpoolDiscardArguments),
     /// Show rejected lines with their time, sender and reason
     DeadLetters {
@@ -59,7 +67,9 @@ pub(super) enum SpoolSubcommand {
 
 pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
     match command {
-        SpoolSubcommand::Status(spool) => print_status(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
+        SpoolSubcommand::Status { spool, json } => {
+            print_status(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?, *json)
+        }
         SpoolSubcommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
         // An export rescues data, so it fails if its reader closes the pipe early.
         SpoolSubcommand::Export(arguments) => arguments.run(),
@@ -76,32 +86,47 @@ pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
     }
 }
 
-fn print_status(spool: &ReadOnlySpool) -> Result<(), CliError> {
-    const HEADINGS: [&str; 9] =
-        ["link", "backlog", "batches", "bytes", "delivered", "held", "aside", "dropped", "unacked"];
-
-    let mut rows = Vec::new();
-    for link in spool.link_reports()? {
-        let counts = [
-            link.backlog.lines,
-            link.backlog.batches,
-            link.backlog.bytes,
-            link.delivered.lines,
-            link.held.lines,
-            link.set_aside.lines,
-            link.dropped_lines(),
-            link.unacknowledged_lines(),
-        ];
-        let mut row = vec![TableCell::text(&link.name)];
-        for count in counts {
-            row.push(TableCell::number(format_thousands(count.unsigned_abs())));
-        }
-        rows.push(row);
+fn print_status(spool: &ReadOnlySpool, json: bool) -> Result<(), CliError> {
+    let now = Clock::system().now();
+    let mut links = spool.link_reports()?;
+    for link in &mut links {
+        link.discount_recent_messages(now);
     }
 
-    let table = TerminalCapabilities::from_stdout().format_table(&HEADINGS, &rows);
-    PipeTolerantWriter(io::stdout().lock()).write_all(table.as_bytes())?;
+    let text = if json {
+        serde_json::to_string_pretty(&links)? + "\n"
+    } else {
+        format_link_table(&links, now)
+    };
+    PipeTolerantWriter(io::stdout().lock()).write_all(text.as_bytes())?;
     note_open_buckets(spool)
+}
+
+/// The columns have the same names and meanings as in `packetboat status`.
+fn format_link_table(links: &[SpoolLinkReport], now: WallTime) -> String {
+    const HEADINGS: [&str; 9] =
+        ["LINK", "WAITING", "OLDEST", "DELIVERED", "UNACKED", "REPLAY", "SET ASIDE", "HELD", "DROPPED"];
+
+    let number = |count: u64| TableCell::number(format_thousands(count));
+    let mut rows = Vec::new();
+    for link in links {
+        let oldest = match link.waiting_since_ms {
+            Some(since) => RoundedDuration(now.since(since)).to_string(),
+            None => "-".to_owned(),
+        };
+        rows.push(vec![
+            TableCell::text(&link.name),
+            number(link.waiting_lines()),
+            TableCell::number(oldest),
+            number(link.delivered.lines.unsigned_abs()),
+            number(link.unacknowledged_new_lines().unsigned_abs()),
+            number(link.undelivered_replay_lines()),
+            number(link.set_aside.lines.unsigned_abs()),
+            number(link.held.lines.unsigned_abs()),
+            number(link.dropped_lines().unsigned_abs()),
+        ]);
+    }
+    TerminalCapabilities::from_stdout().format_table(&HEADINGS, &rows)
 }
 
 /// Mentions the points of aggregates, which belong to no link and cannot be exported.

@@ -205,6 +205,20 @@ pub(super) fn time_range(from: TimeArgument, to: Option<TimeArgument>, now: Wall
     Ok(TimeRange { first, last })
 }
 
+/// Formats the range that a command has derived from `--from` and `--to`, to the second.
+pub(super) fn describe_time_range(TimeRange { first, last }: TimeRange) -> String {
+    let format = |time: WallTime| {
+        Timestamp::from_millisecond(time.0)
+            .unwrap_or(Timestamp::MAX)
+            .strftime("%F %T")
+    };
+    match (first, last) {
+        (WallTime::EPOCH, _) if last != WallTime::MAX => format!("until {} UTC", format(last)),
+        (_, WallTime::MAX) => format!("since {} UTC", format(first)),
+        _ => format!("from {} to {} UTC", format(first), format(last)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

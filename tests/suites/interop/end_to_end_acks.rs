@@ -446,7 +446,11 @@ fn spool_move_includes_the_unacknowledged_batches() {
         assert!(!spool(&["move", "--from", "eu", "--to", "typo"]).status.success());
         let status = lossy_text(&spool(&["status"]).stdout);
         let row = status.lines().find(|row| row.starts_with("eu ")).unwrap();
-        assert_eq!(row.split_whitespace().skip(5).collect::<Vec<_>>(), ["0", "0", "0", "100"], "{status}");
+        assert_eq!(
+            row.split_whitespace().skip(4).collect::<Vec<_>>(),
+            ["100", "0", "0", "0", "0"],
+            "{status}"
+        );
 
         assert!(spool(&["move", "--from", "eu", "--to", "direct"]).status.success());
         assert!(spool(&["verify"]).status.success());

@@ -1,15 +1,21 @@
 //! Commands that modify the spool of a running or stopped agent.
 
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags, open};
+use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
+use serde_json::Value;
 use tests::clients::load::{send_lines, send_plaintext};
 use tests::clients::stomp::StompConnection;
 use tests::deployment::Deployment;
 use tests::deployment::running_agent::{QUEUE, RunningAgent, SUBSCRIBER_LINK};
 use tests::mocks::graphite::MockGraphite;
-use tests::packetboat::{PacketboatProcess, run_packetboat};
+use tests::packetboat::{PacketboatProcess, binary_path, lossy_text, run_packetboat};
 use tests::points::TestPoints;
 use tests::wait::{ok_if, poll_until};
 
@@ -110,6 +116,81 @@ fn an_orphaned_backlog_is_moved_by_the_command_that_the_status_names() {
     });
     assert_eq!(orphaned_lines(&agent), Some(0.0));
     assert!(agent.terminate(TEST_TIMEOUT).success());
+}
+
+/// Runs `spool discard --waiting` with a terminal as its input. Once it has asked, types the result of `answer`.
+fn discard_at_terminal(dir: &Path, answer: impl FnOnce(&str) -> &'static str) -> Output {
+    let controller = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
+    unlockpt(&controller).unwrap();
+    let terminal = ptsname(&controller, []).unwrap();
+    let terminal = open(&*terminal, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()).unwrap();
+
+    let mut command = Command::new(binary_path());
+    command.args(["spool", "discard", "--waiting", "--dir"]).arg(dir);
+    let mut child = command
+        .stdin(terminal)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+
+    let mut question = Vec::new();
+    let mut stderr = BufReader::new(child.stderr.take().unwrap());
+    stderr.read_until(b']', &mut question).unwrap();
+
+    let mut keyboard = File::from(controller);
+    keyboard.write_all(answer(&lossy_text(&question)).as_bytes()).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+#[test]
+fn at_a_terminal_a_discard_asks_and_deletes_only_what_it_has_shown() {
+    let fixture = SpoolCommandFixture::new();
+    let points = TestPoints::new("discarded", 100, POINT_COUNT);
+    let agent = fixture.start_agent("{ name: down, to: \"graphite://127.0.0.1:1\" }");
+    send_plaintext(fixture.graphite_address(), &points, 0..1000).unwrap();
+
+    for answer in ["\n", "no\n", "\x04"] {
+        assert_eq!(discard_at_terminal(&fixture.spool_dir(), |_| answer).status.code(), Some(1));
+        assert_eq!(agent.backlog("down"), 1000);
+    }
+
+    let output = discard_at_terminal(&fixture.spool_dir(), |question| {
+        assert!(question.starts_with("Delete 1,000 metrics?"), "{question}");
+        send_plaintext(fixture.graphite_address(), &points, 1000..1200).unwrap();
+        "y\n"
+    });
+    assert!(lossy_text(&output.stdout).ends_with("done: 1,000 metrics\n"), "{output:?}");
+
+    let links: Value =
+        serde_json::from_str(&run_spool_command(&fixture.spool_dir(), "status --json")).unwrap();
+    assert_eq!(links[0]["waiting_metrics"], 200);
+    assert_eq!(links[0]["dropped_discarded"]["lines"], 1000);
+}
+
+#[test]
+fn a_time_range_is_shown_with_its_meaning() {
+    let fixture = SpoolCommandFixture::new();
+    let _agent = fixture.start_agent("{ name: down, to: \"graphite://127.0.0.1:1\" }");
+    let dir = fixture.spool_dir().display().to_string();
+    let run = |command| {
+        run_packetboat(&[
+            "spool",
+            command,
+            "--dir",
+            &dir,
+            "--from",
+            "2020-01-02 09:10+01:00",
+            "--to",
+            "2020-01-02 08:20",
+        ])
+    };
+
+    let range = "from 2020-01-02 08:10:00 to 2020-01-02 08:20:59 UTC";
+    let export = lossy_text(&run("export").stderr);
+    assert!(export.contains(&format!("by timestamp, not by delivery time: {range}")), "{export}");
+    let replay = lossy_text(&run("replay").stdout);
+    assert!(replay.contains(&format!("by delivery time, not by timestamp: {range}")), "{replay}");
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! `packetboat spool move`, `retry` and `discard`: commands that modify a spool. A running agent applies
+//! `packetboat spool move` and `retry`, and the way in which all commands modify a spool. A running agent applies
 //! the change itself. If the agent is stopped, the command opens the spool directly.
 //!
-//! `move`, `retry` and `discard` each build a [`SpoolChange`] and submit it in two steps: first as a dry run, to print
+//! The commands each build a [`SpoolChange`] and submit it in two steps: first as a dry run, to print
 //! which batches it affects, and then for real.
 
 use std::fs;
@@ -60,31 +60,13 @@ pub(in crate::cli) struct SpoolMoveArguments {
 pub(in crate::cli) struct SpoolRetryArguments {
     #[command(flatten)]
     spool: SpoolSelectorArguments,
-    /// Retry only batches for this link
+    /// Retry only batches for this link, instead of those for all links
     #[arg(long)]
     link: Option<String>,
     /// Queue the batches that no consumer has acknowledged yet, instead of set-aside batches
     #[arg(long)]
     unacknowledged: bool,
     /// Show what would be retried, without changing anything
-    #[arg(long)]
-    dry_run: bool,
-}
-
-#[derive(Debug, Args)]
-pub(in crate::cli) struct SpoolDiscardArguments {
-    #[command(flatten)]
-    spool: SpoolSelectorArguments,
-    /// Discard queued and unacknowledged batches instead of set-aside batches
-    #[arg(long)]
-    waiting: bool,
-    /// Discard only batches for this link
-    #[arg(long)]
-    link: Option<String>,
-    /// Discard only batches accepted more than this long ago, such as 30m or 6h
-    #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
-    older_than: Option<Duration>,
-    /// Show what would be discarded, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -146,25 +128,6 @@ impl SpoolRetryArguments {
         };
         let dir = self.spool.find_dir()?;
         run_spool_change_command(&dir, &change, "to be retried")
-    }
-}
-
-impl SpoolDiscardArguments {
-    pub(super) fn run(&self) -> Result<(), CliError> {
-        let selection = BatchSelection {
-            link: self.link.clone(),
-            waiting: self.waiting,
-            unacknowledged: self.waiting,
-            set_aside: !self.waiting,
-            accepted_before_ms: self.older_than.map(|age| Clock::system().now() - age),
-        };
-        let change = SpoolChange {
-            selection,
-            action: SpoolChangeAction::Discard,
-            is_dry_run: self.dry_run,
-        };
-        let dir = self.spool.find_dir()?;
-        run_spool_change_command(&dir, &change, "to be discarded")
     }
 }
 
@@ -257,7 +220,7 @@ fn apply_until_complete(dir: &Path, change: &SpoolChange, out: &mut impl Write) 
     }
 }
 
-fn describe_batches(affected: &ChangedBatchTotals) -> String {
+pub(super) fn describe_batches(affected: &ChangedBatchTotals) -> String {
     let ChangedBatchTotals {
         link, batches, lines, accepted_first_ms, accepted_last_ms, ..
     } = affected;

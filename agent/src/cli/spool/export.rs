@@ -19,7 +19,7 @@ use super::selector::SpoolSelectorArguments;
 use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::pattern_argument::parse_pattern_argument;
-use crate::cli::time_argument::{TimeArgument, parse_time_argument, time_range};
+use crate::cli::time_argument::{TimeArgument, describe_time_range, parse_time_argument, time_range};
 use crate::node::control::ControlRequest;
 
 /// Exports all undelivered batches unless an option selects a state.
@@ -27,7 +27,7 @@ use crate::node::control::ControlRequest;
 pub(in crate::cli) struct SpoolExportArguments {
     #[command(flatten)]
     spool: SpoolSelectorArguments,
-    /// Export only metrics whose names match this pattern, such as 'web.**'
+    /// Export only metrics whose names match this pattern, such as 'web.**' or '{web,db}.*.load'
     #[arg(long = "match", value_name = "PATTERN", value_parser = parse_pattern_argument)]
     pattern: Option<NamePattern>,
     /// Export only metrics with a timestamp since this time (UTC): 09:10 (the most recent 09:10), "2026-12-18 09:10", or
@@ -77,6 +77,12 @@ impl SpoolExportArguments {
         let dir = self.spool.find_dir_to_read()?;
         let spool = ReadOnlySpool::open(&dir)?;
         self.ensure_link_exists(&spool)?;
+        if let Some(range) = timestamps {
+            print_note(&format!(
+                "selecting by timestamp, not by delivery time: {}",
+                describe_time_range(range)
+            ));
+        }
         note_open_buckets(&spool)?;
 
         let batches_in_backoff = self.batches_in_backoff(&dir)?;

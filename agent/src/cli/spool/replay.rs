@@ -14,7 +14,7 @@ use topology::model::NamePattern;
 use crate::cli::CliError;
 use crate::cli::pattern_argument::parse_pattern_argument;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::replay_range::{ReplayRangeArguments, warn_and_wait_if_old};
+use crate::cli::replay_range::{ReplayRangeArguments, describe_replay_range, warn_and_wait_if_old};
 use crate::cli::spool::change::{DryRunSelection, apply_via_agent_or_directly, preview_and_apply};
 use crate::cli::spool::selector::SpoolSelectorArguments;
 
@@ -35,7 +35,7 @@ pub(in crate::cli) struct SpoolReplayArguments {
     spool: SpoolSelectorArguments,
     #[command(flatten)]
     range: ReplayRangeArguments,
-    /// Replay only metrics whose names match this pattern, such as 'web.**'
+    /// Replay only metrics whose names match this pattern, such as 'web.**' or '{web,db}.*.load'
     #[arg(long = "match", value_name = "PATTERN", value_parser = parse_pattern_argument)]
     pattern: Option<NamePattern>,
     /// Replay only on this link
@@ -52,8 +52,10 @@ pub(in crate::cli) struct SpoolReplayArguments {
 impl SpoolReplayArguments {
     pub(super) fn run(&self) -> Result<(), CliError> {
         let now = Clock::system().now();
-        let TimeRange { first: from, last: to } = self.range.to_time_range(now)?;
+        let range = self.range.to_time_range(now)?;
+        let TimeRange { first: from, last: to } = range;
         let dir = &self.spool.find_dir()?;
+        writeln!(PipeTolerantWriter(io::stdout()), "{}", describe_replay_range(range))?;
         warn_and_wait_if_old(from, now, self.dry_run)?;
 
         let replay_change = |scope: ReplayBatchScope| SpoolChange {

@@ -92,7 +92,7 @@ enum CliCommand {
     /// Create and install the configuration and credentials of each host
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
-    /// Inspect or modify the spool of a running or stopped agent
+    /// Inspect or modify the spool of a running or stopped node
     #[command(subcommand)]
     Spool(spool::SpoolSubcommand),
     /// Stop accepting metrics, deliver the backlog, and report when it is safe to shut down

@@ -36,7 +36,7 @@ pub(super) struct RunNodeArguments {
 pub(super) struct ConsumerArguments {
     #[command(flatten)]
     node: RunNodeArguments,
-    /// The directory for dead letters (lines that fail validation); defaults to $STATE_DIRECTORY if set, otherwise
+    /// The consumer's directory, with its dead letters, its own copies of metrics and its state files; defaults to
     /// /var/lib/packetboat/NAME
     #[arg(long, value_name = "DIR", env = "STATE_DIRECTORY")]
     dead_letters: Option<PathBuf>,

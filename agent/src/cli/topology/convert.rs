@@ -18,7 +18,8 @@ use crate::cli::wrap;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RelayConvertArguments {
-    /// The configuration file of carbon-c-relay, carbon-relay-ng or carbon-relay (carbon.conf or relay-rules.conf)
+    /// The configuration file of carbon-c-relay, carbon-relay-ng, carbon-relay or carbon-aggregator. For the last
+    /// two, pass carbon.conf
     file: PathBuf,
     /// The agent name
     #[arg(long, value_name = "NAME", value_parser = parse_name, default_value = init::DEFAULT_AGENT_NAME)]

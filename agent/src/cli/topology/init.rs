@@ -58,7 +58,8 @@ pub(in crate::cli) struct TopologyInitArguments {
     /// if they share a host
     #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse)]
     consumer_host: Vec<DeploymentNode>,
-    /// The URL of graphite-web, so that the consumers for the sites can report the metrics that carbon drops
+    /// The URL of graphite-web. With it, the consumers catch up as fast as carbon's cache allows, and report and replay
+    /// the metrics that carbon drops
     #[arg(long, value_name = "URL")]
     graphite_web: Option<String>,
     /// The name of the sites' broker; defaults to the first label of its host name

@@ -2,7 +2,13 @@
 """Measures what ordinary traffic costs, beside the current vmagent. `tests/bench everyday` builds and runs it.
 
 In each row, several relays get the same metrics at the same time, on loopback and with their default settings.
-`docs/benchmarks.md` explains the figures. It takes three times (SECONDS + 30) seconds, and up to a minute for the backlog.
+Each program runs twice: once forwarding to a second instance of itself, and once with its link down.
+
+CPU time and network bytes (both directions, without TCP headers) are measured after a warm-up of 20 s. The spool size is
+the growth of the directory without `spool.reserve`, and disk writes are the process's `write_bytes`. The catch-up is the
+delivery of that spool after a restart, to a next hop that does not pace it.
+
+It takes three times (SECONDS + 30) seconds, and up to a minute for the backlog.
 PACKETBOAT_BINARY names the program, and TMPDIR selects the disk.
 """
 

@@ -3,6 +3,7 @@
 import math
 import os
 import re
+import statistics
 import subprocess
 import tempfile
 import time
@@ -12,22 +13,6 @@ from pathlib import Path
 COSTLY = ["closing senders", "random floats"]
 # Metrics a second over the slow link if each batch is compressed by itself.
 PLAIN_DRAIN = {"collectd": 10_400, "small senders": 8800, "node_exporter": 7400}
-RIVALS = ["Packetboat, plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500 lines a message"]
-# The figures of `tests/bench rivals`.
-COMPARED = {
-    "metrics per second, end to end": ("live", "lines/s"),
-    "CPU seconds per million, end to end": ("live", "CPU s/M lines"),
-    "metrics ingested per second, link down": ("way out down", "lines/s"),
-    "CPU seconds per million, link down": ("way out down", "CPU s/M lines"),
-    "metrics per second, catch-up": ("drain", "lines/s"),
-    "CPU seconds per million, catch-up": ("drain", "CPU s/M lines"),
-    "ms of latency, 99th percentile; only RabbitMQ is asked for receipts": ("latency", "p99 ms"),
-    "bytes on disk per metric": ("way out down", "B/line on disk"),
-    "peak memory, MiB": ("memory", "peak RSS MiB"),
-    "seconds from startup to first delivery of a backlog": ("start with a backlog", "s to the first out"),
-    "metrics lost, link down": ("drain", "missing"),
-    "metrics lost in a graceful restart with that backlog": ("start with a backlog", "missing"),
-}
 
 
 def machine(packetboat, programs):
@@ -70,40 +55,33 @@ def table(title, head, rows):
 
 
 def reference(lines):
-    """Formats the results of `tests/bench reference`, with ratios to vmagent for the same workload."""
-    results = lines[1:]
-    vmagent = {result["workload"]: result for result in results if result["site"] == "vmagent"}
+    """Formats the results of `tests/bench reference`, with one column per workload."""
+    results = {(result["workload"], result["site"]): result for result in lines[1:]}
+    workloads = list(dict.fromkeys(workload for workload, _ in results))
 
-    def compared(result, figure):
-        if result["site"] == "vmagent":
-            return short(result[figure])
-        return f"{short(result[figure])} (ratio {result[figure] / vmagent[result['workload']][figure]:.2f})"
+    def row(title, figure, site="Packetboat"):
+        cells = []
+        for workload in workloads:
+            ours, theirs = (results[workload, name].get(figure) for name in (site, "vmagent"))
+            cells.append(f"{short(ours)} ({short(theirs)})")
+        return [title, *cells]
 
-    traffic = []
-    cost = []
-    catch_up = []
-    for result in results:
-        names = [result["workload"], result["site"]]
-        traffic.append([*names, compared(result, "wire"), result["wire_return"], result["p50_ms"], result["p99_ms"]])
-        cpu = [compared(result, "site_cpu"), compared(result, "receiver_cpu")]
-        cost.append([*names, *cpu, result["site_memory"], result["written"], result["receiver_written"]])
-        if "backlog" in result:
-            rate = compared(result, "catch_up")
-            catch_up.append([*names, result["backlog"], rate, result["catch_up_wire"], f"{result['link_utilization']:.0%}"])
+    rows = [
+        row("WAN bytes per metric", "wire"),
+        row("median latency, ms", "p50_ms"),
+        row("site CPU seconds per million", "site_cpu"),
+        row("receiver CPU seconds per million", "receiver_cpu"),
+        row("the same with the consumers' own copies", "receiver_cpu", "Packetboat, `hold: off`"),
+        row("site peak memory, MiB", "site_memory"),
+        row("site disk writes, bytes per metric", "written"),
+        row("catch-up over 1 Mbit/s, metrics per second", "catch_up"),
+    ]
 
-    duplicates = sum(result["duplicates"] for result in results)
+    duplicates = sum(result["duplicates"] for result in results.values())
     runs = lines[0]["runs"]
     text = f"The results are medians of {runs} runs. " if runs > 1 else ""
-    text += f"Each workload was measured for {lines[0]['seconds']} s. Ratios are relative to vmagent. "
-    text += f"Packetboat delivered every metric, with {duplicates:,} duplicates.\n\n"
-
-    head = ["workload", "site"]
-    cost_head = ["site CPU seconds per million", "receiver CPU seconds per million", "site peak memory, MiB", "site disk writes, bytes per metric"]
-    cost_head.append("receiver disk writes")
-    text += table("Traffic to a broker", [*head, "WAN bytes per metric", "of which inbound", "median latency, ms", "99th percentile"], traffic)
-    text += table("CPU and memory", [*head, *cost_head], cost)
-    text += table("Catch-up through a broker, with `max_rate: unlimited`", [*head, "backlog", "metrics per second over 1 Mbit/s", "bytes per metric", "link utilization"], catch_up)
-    return text
+    text += f"The vmagent result is in parentheses. Packetboat delivered every metric, with {duplicates:,} duplicates.\n\n"
+    return text + table("", ["", *workloads], rows)
 
 
 def inputs(lines):
@@ -137,32 +115,28 @@ def inputs(lines):
 
 
 def bad_link(lines):
-    """Formats the results of `tests/bench bad-link`. Each cell has one value per seed, followed by vmagent's."""
+    """Formats the results of `tests/bench bad-link`. A case with several seeds shows its medians."""
     columns = {
-        "% delivered": lambda result: f"{100 * result['delivered']:.0f}",
-        "newest metric's age in s, median": lambda result: f"{result['median_age']:.1f}",
-        "maximum": lambda result: f"{result['max_age']:.0f}",
-        "neighbour's round trip, ms": lambda result: f"{result['round_trip_ms']:,.0f}",
-        "bytes per metric": lambda result: f"{result['wire']:.1f}" if result["delivered"] else "–",
-        "catch-up, s": lambda result: short(result.get("catch_up_seconds")),
+        "% delivered": lambda median: f"{100 * median('delivered'):.0f}",
+        "median age, s": lambda median: f"{median('median_age'):.1f}",
+        "maximum age, s": lambda median: f"{median('max_age'):.0f}",
+        "neighbour's round trip, ms": lambda median: f"{median('round_trip_ms'):,.0f}",
     }
+
+    def format_cells(case, site):
+        results = [result for result in lines[1:] if (result["case"], result["site"]) == (case, site)]
+        if not results:
+            return ["–"] * len(columns)
+        return [format_cell(lambda figure: statistics.median(result[figure] for result in results)) for format_cell in columns.values()]
 
     rows = []
     for case in dict.fromkeys(result["case"] for result in lines[1:]):
-        ours, theirs = ([it for it in lines[1:] if (it["case"], it["site"]) == (case, site)] for site in ("Packetboat", "vmagent"))
-        row = [case]
-        for format_value in columns.values():
-            cell = ", ".join(map(format_value, ours))
-            if theirs:
-                cell += f" ({', '.join(map(format_value, theirs))})"
-            row.append(cell if any(character.isdigit() for character in cell) else "")
-        for figure in "reconnects", "duplicates":
-            row.append(", ".join(f"{result[figure]:,.0f}" for result in ours))
-        rows.append(row)
+        pairs = zip(format_cells(case, "Packetboat"), format_cells(case, "vmagent"), strict=True)
+        rows.append([case, *(f"{ours} ({theirs})" for ours, theirs in pairs)])
 
-    text = f"Each fault lasted {lines[0]['seconds']} s. The vmagent result is in parentheses, and lists have one value per seed. "
-    text += "Packetboat delivered every metric after the repair.\n\n"
-    return text + table("", ["link", *columns, "reconnects", "duplicates"], rows)
+    duplicates = sum(result["duplicates"] for result in lines[1:] if result["site"] == "Packetboat")
+    text = f"The vmagent result is in parentheses. After the repair, Packetboat delivered every metric, with {duplicates:,.0f} duplicates in all.\n\n"
+    return text + table("", ["link", *columns], rows)
 
 
 class Row:
@@ -270,19 +244,3 @@ def marks(lines):
     order = list(dict.fromkeys(row[0] for row in rows))
     rows.sort(key=lambda row: order.index(row[0]))
     return table("Marks", ["figure", "metrics per second", "measured", "must", "aim", "met"], rows)
-
-
-def find(lines, group, unit, rival):
-    return next((it for it in lines if (it.get("group"), it.get("unit"), it.get("rival")) == (group, unit, rival)), {})
-
-
-def rivals(lines):
-    def title(rival):
-        # The results have the version of the benchmark program, which may differ from the measured binary.
-        if rival == RIVALS[0]:
-            return "Packetboat"
-        version = next((it["version"] for it in lines if it["rival"] == rival), "")
-        return f"{rival.split(',')[0]} {upstream_version(version)}".strip()
-
-    rows = [[name, *(find(lines, *key, it).get("median") for it in RIVALS)] for name, key in COMPARED.items()]
-    return table("", ["maximum throughput", *map(title, RIVALS)], rows)

@@ -26,7 +26,6 @@ from remote_write_speed import PACKETBOAT, PROGRAMS
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 3600
-RIVALS = ["plaintext", "vmagent", "carbon-c-relay", "RabbitMQ, 500"]
 
 
 @dataclass
@@ -41,18 +40,11 @@ class Step:
         return f"tests/bench {self.arguments}"
 
 
-def only(names: list[str]) -> str:
-    return " ".join(f"--only {shlex.quote(name)}" for name in names)
-
-
 STEPS = {
-    "reference": Step("reference --runs 3 --seconds 60 --backlog 400000", figures.reference),
+    "reference": Step("reference --seconds 60 --backlog 400000", figures.reference),
     "inputs": Step("inputs --runs 3", figures.inputs),
     "bad-link": Step("bad-link --seconds 600", figures.bad_link),
     "shovel": Step("shovel --runs 3"),
-    "everyday": Step("everyday --only 200 --only 1000 --only 2000 --seconds 600", figures.everyday),
-    "series": Step("series --series 200000 1000000 5000000 --warm-up-minutes 1 --minutes 2"),
-    "rivals": Step(f"rivals {only(RIVALS)}", figures.rivals),
 }
 
 

@@ -97,7 +97,7 @@ pub(super) fn drain(DrainArguments { agent, cancel, timeout }: &DrainArguments) 
             writeln!(
                 wrap::stderr(),
                 "warning: the open aggregation buckets get partial results, which an agent that takes over their inputs would overwrite. \
-                 To move this agent, cancel the drain and move its spool; see docs/reference/spool.md"
+                 To move this agent, cancel the drain and move its spool; see docs/maintenance.md"
             )?;
         }
 

@@ -20,6 +20,14 @@
 //! 1. Within a slice, all lines of a series for the same minute are in one batch, in their original order.
 //! 2. The next slice starts only after the previous slice is delivered.
 //! 3. A pass continues beyond its selection, and also sends every later line for a point that it has written.
+//!
+//! The rules see only this spool and this link's order of sending. An older value can therefore remain in these cases:
+//!
+//! - The newer value passed through another agent or ring consumer, or another reader of the queue wrote it.
+//! - The replay waits in the spool of a later node, where fresh metrics overtake it.
+//! - Timestamps in different minutes share a whisper slot, or remote write samples are closer than the finest archive.
+//! - Competing consumers read a broker without end-to-end acknowledgements, so a slice is not known to be written.
+//! - The replay is cancelled or abandoned.
 
 mod collisions;
 mod pass;

@@ -49,6 +49,7 @@ pub struct StatusProblem {
     pub since_ms: Option<WallTime>,
     /// The cause, and the suggested action or command.
     pub remedy: String,
+    /// When the problem has its impact.
     #[serde(default)]
     #[serde(rename = "tense")]
     pub(crate) phase: ProblemImpactTiming,

@@ -26,6 +26,7 @@ pub(crate) struct TopologyFileTracker {
 #[serde(default)]
 pub struct LoadedTopologyView {
     pub(crate) file: PathBuf,
+    /// Identifies the loaded topology, so that nodes can detect drift.
     pub fingerprint: String,
     pub(crate) loaded_ms: WallTime,
     /// When the file started to differ from the loaded topology. Only set once the reload is overdue.

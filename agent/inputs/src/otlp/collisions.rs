@@ -2,6 +2,8 @@
 //!
 //! A resource that takes over the series of another, such as a restarted process with a new `process.pid`, is not a
 //! collision. The two must be active at the same time.
+//!
+//! It cannot see a collision with a resource that sends to another agent.
 
 use std::hash::{BuildHasher as _, Hash};
 use std::time::Duration;

@@ -267,6 +267,7 @@ impl Aggregator {
         } else {
             Backpressure::None
         };
+        // All queues share their buckets, so one blocked queue delays the results of the others.
         for queue in self.full_queues.union(&full_queues) {
             let has_accepted = self.accepting_queues.contains(queue);
             backpressure = backpressure.max(if has_accepted {

@@ -4,7 +4,9 @@
 //! A series that succeeds another, such as a replaced pod after `untag`, is therefore no collision.
 //!
 //! To bound its memory and CPU, a busy node checks only the output series with certain hashes. It moves on to other
-//! hashes after each period without a collision.
+//! hashes after each period without a collision. Finding one collision among a million series can thus take hours.
+//!
+//! It cannot see a collision with a series that passes through another node, or between lines and remote write data.
 
 pub(super) mod requests;
 

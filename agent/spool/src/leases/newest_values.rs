@@ -3,6 +3,9 @@
 //! Graphite keeps the last value that it reads for a point. A sender that updates a daily total, for example, has an
 //! older value in the backlog, which arrives after the fresh one. A link therefore remembers the lines that overtake
 //! its backlog, if the backlog may have their timestamps. Those that it does overwrite are sent again once it is delivered.
+//!
+//! Two kinds of value are missed: one that the link had sent before the backlog formed, as before a purge of the
+//! broker's queue, and one that overtakes more than `MAX_RECENT_BYTES` of backlog at a broker or a consumer.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher as _;

@@ -2,6 +2,9 @@
 //!
 //! Such a link sends its rows in id order, but a new row may overtake the queued rows if none of them is from the same
 //! site. This avoids head-of-line blocking: a site that is catching up after an outage delays only itself.
+//!
+//! Other sites still wait if another agent collects from this one, if the link has an explicit `fresh_first: false`, or
+//! if they also had a backlog when the link last connected.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;

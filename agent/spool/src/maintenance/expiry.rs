@@ -6,6 +6,8 @@
 //!
 //! Old batches usually come first, but a batch from another agent may be anywhere in the backlog, so a slow sweep
 //! checks them all. A link may outrun the sweep, so the spool also checks each batch that it reads for the link.
+//!
+//! Only queued and set-aside batches expire, so an unacknowledged batch expires only if it has to be resent.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

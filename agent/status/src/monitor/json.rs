@@ -18,6 +18,7 @@ const MAX_LISTED_DEAD_LETTERS: usize = 20;
 struct StatusResponse {
     #[serde(flatten)]
     status: NodeStatus,
+    /// The latest losses and delays among the lists of `packetboat outages`, for the web UI.
     events: Vec<OutageEvent>,
 }
 

@@ -184,6 +184,9 @@ impl RemoteWriteClient {
     /// For example, a request had samples of one series at 10, 20 and 30 s. If it was stored, the database rejects
     /// those at 10 and 20 s and accepts the one at 30 s. If it was not, the database stores the sample at 10 s, and the
     /// check ends there. The probes are therefore real writes.
+    ///
+    /// The result is an inference. If [`MIN_WITNESS_SERIES`] or more series of the request were out of order anyway,
+    /// their samples may wrongly count as delivered. An out-of-order window or a readable database avoids that.
     pub(super) async fn probe_whether_stored(
         &mut self,
         request: &[&OutgoingSample],

@@ -3,6 +3,8 @@
 //! A success is a receipt only if it matches a verified response.
 //! [The client](super::client::RemoteWriteClient::write_samples) verifies an unfamiliar response with probes that a
 //! database rejects and a maintenance page accepts.
+//!
+//! A maintenance page that is identical to the database's response is detected only at the next reconnect.
 
 use bytes::Bytes;
 use foldhash::HashMap;

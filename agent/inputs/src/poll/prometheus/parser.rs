@@ -59,6 +59,7 @@ pub(crate) struct ScrapeParser<'a> {
 }
 
 /// The series in a scrape. Each gets a staleness marker if it is missing from the next scrape.
+/// The names are only in memory, so a series that disappears during a restart of the agent gets no marker.
 #[derive(Debug)]
 pub(super) struct ScrapedSeriesNames {
     names: HashSet<Box<str>>,

@@ -44,6 +44,9 @@ const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
 /// A reader that has never replied may be unable to reply. The link therefore ignores a window that has been closed for
 /// this long. If all readers have replied, it stays closed: a backlog at the broker would delay fresh metrics later.
+///
+/// A consumer that has never received a message from this agent cannot authenticate a reply while its database is down.
+/// A longer outage of the database then fills the broker's queue.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The same timeout before the first reply of a run.
 const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,6 +2,8 @@
 //!
 //! Such a consumer has only some of the values of a point. Its replay could overwrite a later value that a competitor
 //! has written, which is a price worth paying only if the server has lost its cache.
+//!
+//! A consumer knows only the competitors in the topology. It replays without evidence beside any other reader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

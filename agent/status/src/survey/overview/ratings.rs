@@ -28,6 +28,7 @@ pub struct Impact {
     /// Whether the component has no fault of its own, and only suffers from `cause`.
     #[serde(rename = "affected")]
     pub is_affected: bool,
+    /// The component whose fault affects this one.
     pub cause: Option<Component>,
     /// The display name of `cause`.
     cause_text: Option<String>,

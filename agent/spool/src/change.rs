@@ -88,6 +88,9 @@ pub struct BatchSelection {
     pub unacknowledged: bool,
     /// Only batches whose last line was accepted before this time.
     pub accepted_before_ms: Option<WallTime>,
+    /// Only batches that were committed no later than this one, such as the last batch of a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_batch: Option<BatchRowId>,
 }
 
 /// The batches of one link that a change affects.
@@ -106,6 +109,9 @@ pub struct ChangedBatchTotals {
     /// Whether a move into a ring stopped early, because the spool has no free space until the shards drain.
     #[serde(default)]
     pub is_unfinished: bool,
+    /// The batch that was committed last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_batch: Option<BatchRowId>,
 }
 
 /// The progress of a change.
@@ -350,7 +356,7 @@ impl SpoolChangeProgress {
             lists,
             cursor: BatchRowId::NONE,
             decode_slices: 0,
-            last_batch,
+            last_batch: last_batch.min(selection.last_batch.unwrap_or(BatchRowId::MAX)),
             affected: Vec::new(),
         })
     }
@@ -434,6 +440,7 @@ impl SpoolChangeProgress {
     fn record_affected(&mut self, link: &str, delivery: &DeliveryToChange) {
         let summary = self.summary_for_link(link);
         summary.batches += 1;
+        summary.last_batch = summary.last_batch.max(Some(delivery.batch));
         summary.lines += delivery.lines;
         summary.accepted_first_ms = summary.accepted_first_ms.min(delivery.accepted_at.first);
         summary.accepted_last_ms = summary.accepted_last_ms.max(delivery.accepted_at.last);
@@ -453,6 +460,7 @@ impl SpoolChangeProgress {
             accepted_first_ms: WallTime::MAX,
             accepted_last_ms: WallTime::MIN,
             is_unfinished: false,
+            last_batch: None,
         });
         &mut self.affected[index]
     }

@@ -249,10 +249,17 @@ impl SpoolReport {
         self.links.iter().filter_map(|link| link.waiting_since_ms).min()
     }
 
-    /// Applies [`SpoolLinkReport::discount_recent_messages`] to all links.
+    /// Leaves the unacknowledged lines out of the waiting lines, unless their acknowledgements are overdue at `now`.
     pub fn discount_recent_messages(&mut self, now: WallTime) {
         for link in &mut self.links {
-            link.discount_recent_messages(now);
+            if link
+                .unacknowledged_since_ms
+                .is_some_and(|time| now.since(time) < USUAL_ACK_DELAY)
+            {
+                link.are_acks_on_time = true;
+                link.waiting_metrics = link.waiting_lines();
+                link.waiting_since_ms = link.queued_since_ms;
+            }
         }
     }
 
@@ -358,18 +365,6 @@ impl SpoolLinkReport {
 
         self.queued_new_lines()
             .saturating_add_signed(self.unacknowledged_new_lines())
-    }
-
-    /// Leaves the unacknowledged lines out of the waiting lines, unless their acknowledgements are overdue at `now`.
-    pub fn discount_recent_messages(&mut self, now: WallTime) {
-        if self
-            .unacknowledged_since_ms
-            .is_some_and(|time| now.since(time) < USUAL_ACK_DELAY)
-        {
-            self.are_acks_on_time = true;
-            self.waiting_metrics = self.waiting_lines();
-            self.waiting_since_ms = self.queued_since_ms;
-        }
     }
 
     /// Metrics still stored for this link although it is no longer in the topology.

@@ -3,6 +3,7 @@
 mod change;
 mod discard;
 mod export;
+mod link_status;
 mod replay;
 mod selector;
 
@@ -12,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
-use forwarder::humanize::{format_count, format_thousands};
-use forwarder::{Clock, RoundedDuration, WallTime};
-use spool::{DeadLetter, ReadOnlySpool, SpoolLinkReport};
+use forwarder::humanize::format_count;
+use forwarder::{Clock, WallTime};
+use spool::{DeadLetter, ReadOnlySpool};
 
 use crate::cli::CliError;
 use crate::cli::escape::EscapedLine;
@@ -24,12 +25,11 @@ use crate::cli::spool::discard::SpoolDiscardArguments;
 use crate::cli::spool::export::SpoolExportArguments;
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::cli::spool::selector::SpoolSelectorArguments;
-use crate::cli::status::screen::{TableCell, TerminalCapabilities};
 use crate::cli::wrap;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolSubcommand {
-    /// Show the number of waiting, delivered, unacknowledged, set-aside, held and dropped metrics per link
+    /// Show the backlog of each link, and its delivered, set-aside, held and dropped metrics
     Status {
         #[command(flatten)]
         spool: SpoolSelectorArguments,
@@ -68,7 +68,7 @@ pub(super) enum SpoolSubcommand {
 pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
     match command {
         SpoolSubcommand::Status { spool, json } => {
-            print_status(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?, *json)
+            link_status::print_status(&spool.find_dir_to_read()?, *json)
         }
         SpoolSubcommand::Verify(spool) => verify(&ReadOnlySpool::open(&spool.find_dir_to_read()?)?),
         // An export rescues data, so it fails if its reader closes the pipe early.
@@ -84,49 +84,6 @@ pub(super) fn run(command: &SpoolSubcommand) -> Result<(), CliError> {
             *json,
         )),
     }
-}
-
-fn print_status(spool: &ReadOnlySpool, json: bool) -> Result<(), CliError> {
-    let now = Clock::system().now();
-    let mut links = spool.link_reports()?;
-    for link in &mut links {
-        link.discount_recent_messages(now);
-    }
-
-    let text = if json {
-        serde_json::to_string_pretty(&links)? + "\n"
-    } else {
-        format_link_table(&links, now)
-    };
-    PipeTolerantWriter(io::stdout().lock()).write_all(text.as_bytes())?;
-    note_open_buckets(spool)
-}
-
-/// The columns have the same names and meanings as in `packetboat status`.
-fn format_link_table(links: &[SpoolLinkReport], now: WallTime) -> String {
-    const HEADINGS: [&str; 9] =
-        ["LINK", "WAITING", "OLDEST", "DELIVERED", "UNACKED", "REPLAY", "SET ASIDE", "HELD", "DROPPED"];
-
-    let number = |count: u64| TableCell::number(format_thousands(count));
-    let mut rows = Vec::new();
-    for link in links {
-        let oldest = match link.waiting_since_ms {
-            Some(since) => RoundedDuration(now.since(since)).to_string(),
-            None => "-".to_owned(),
-        };
-        rows.push(vec![
-            TableCell::text(&link.name),
-            number(link.waiting_lines()),
-            TableCell::number(oldest),
-            number(link.delivered.lines.unsigned_abs()),
-            number(link.unacknowledged_new_lines().unsigned_abs()),
-            number(link.undelivered_replay_lines()),
-            number(link.set_aside.lines.unsigned_abs()),
-            number(link.held.lines.unsigned_abs()),
-            number(link.dropped_lines().unsigned_abs()),
-        ]);
-    }
-    TerminalCapabilities::from_stdout().format_table(&HEADINGS, &rows)
 }
 
 /// Mentions the points of aggregates, which belong to no link and cannot be exported.

@@ -13,6 +13,7 @@ use serde_json::Value;
 use tests::clients::load::{send_lines, send_plaintext};
 use tests::clients::stomp::StompConnection;
 use tests::deployment::Deployment;
+use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::running_agent::{QUEUE, RunningAgent, SUBSCRIBER_LINK};
 use tests::mocks::graphite::MockGraphite;
 use tests::packetboat::{PacketboatProcess, binary_path, lossy_text, run_packetboat};
@@ -125,9 +126,10 @@ fn discard_at_terminal(dir: &Path, answer: impl FnOnce(&str) -> &'static str) ->
     let terminal = ptsname(&controller, []).unwrap();
     let terminal = open(&*terminal, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()).unwrap();
 
-    let mut command = Command::new(binary_path());
-    command.args(["spool", "discard", "--waiting", "--dir"]).arg(dir);
-    let mut child = command
+    // This process must not keep the terminal open, or it would wait forever for a command that does not ask.
+    let child = Command::new(binary_path())
+        .args(["spool", "discard", "--waiting", "--dir"])
+        .arg(dir)
         .stdin(terminal)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -135,11 +137,11 @@ fn discard_at_terminal(dir: &Path, answer: impl FnOnce(&str) -> &'static str) ->
         .unwrap();
 
     let mut question = Vec::new();
-    let mut stderr = BufReader::new(child.stderr.take().unwrap());
-    stderr.read_until(b']', &mut question).unwrap();
-
-    let mut keyboard = File::from(controller);
-    keyboard.write_all(answer(&lossy_text(&question)).as_bytes()).unwrap();
+    let controller = File::from(controller);
+    BufReader::new(&controller).read_until(b']', &mut question).unwrap();
+    (&controller)
+        .write_all(answer(&lossy_text(&question)).as_bytes())
+        .unwrap();
     child.wait_with_output().unwrap()
 }
 
@@ -166,6 +168,47 @@ fn at_a_terminal_a_discard_asks_and_deletes_only_what_it_has_shown() {
         serde_json::from_str(&run_spool_command(&fixture.spool_dir(), "status --json")).unwrap();
     assert_eq!(links[0]["waiting_metrics"], 200);
     assert_eq!(links[0]["dropped_discarded"]["lines"], 1000);
+}
+
+#[test]
+fn a_confirmed_discard_cancels_a_replay() {
+    let fixture = SpoolCommandFixture::new();
+    let sink = MockGraphite::standalone();
+    let points = TestPoints::new("replayed", 100, POINT_COUNT);
+    let agent = fixture.start_agent(&format!("{{ name: g, to: \"graphite://{}\" }}", sink.address()));
+    let dir = fixture.spool_dir();
+
+    send_plaintext(fixture.graphite_address(), &points, 0..1000).unwrap();
+    wait_for_empty_backlog(&agent, "g");
+    assert!(
+        run_packetboat(&["pause", "g", "--dir", dir.to_str().unwrap()])
+            .status
+            .success()
+    );
+    run_spool_command(&dir, "replay --from 10m");
+
+    let links: Value = serde_json::from_str(&run_spool_command(&dir, "status --json")).unwrap();
+    assert_eq!(links[0]["waiting_metrics"], 0, "a replay is no backlog: {links}");
+
+    assert!(discard_at_terminal(&dir, |_| "y\n").status.success());
+    assert_eq!(agent.link_status("g")["replay_lines"], Value::Null);
+}
+
+#[test]
+fn a_discard_stops_if_older_metrics_have_joined_its_selection() {
+    let fixture = SpoolCommandFixture::new();
+    let points = TestPoints::new("moved", 100, POINT_COUNT);
+    let agent = fixture.start_agent(
+        "[{ name: moved, to: 'graphite://127.0.0.1:1', match: moved.** }, { name: other, to: 'graphite://127.0.0.1:2' }]",
+    );
+    send_plaintext(fixture.graphite_address(), &points, 0..1000).unwrap();
+
+    let output = discard_at_terminal(&fixture.spool_dir(), |_| {
+        run_spool_command(&fixture.spool_dir(), "move --from moved --to other");
+        "y\n"
+    });
+    assert!(lossy_text(&output.stderr).contains("more metrics of link other match now"), "{output:?}");
+    assert_eq!(agent.backlog("other"), 1000);
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! `packetboat spool discard`: deletes batches. It shows them first, and asks an operator who is at a terminal.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Write as _};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use forwarder::Clock;
 use forwarder::humanize::{format_count, format_thousands};
@@ -31,7 +33,7 @@ pub(in crate::cli) struct SpoolDiscardArguments {
     /// Show what would be discarded, without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask for confirmation. The command asks only if standard input is a terminal
+    /// Do not ask for confirmation. The command asks if standard input or standard error is a terminal
     #[arg(long)]
     yes: bool,
 }
@@ -46,13 +48,17 @@ impl SpoolDiscardArguments {
             unacknowledged: self.waiting,
             set_aside: !self.waiting,
             accepted_before_ms: self.older_than.map(|age| Clock::system().now() - age),
+            last_batch: None,
         };
 
         let plan = preview(&dir, selection.clone())?;
-        let Some(newest) = plan.iter().map(|link| link.accepted_last_ms).max() else {
+        if plan.is_empty() {
             writeln!(out, "there is nothing to change")?;
             return Ok(());
-        };
+        }
+
+        // Metrics that arrive from now on are not part of what the operator has seen.
+        selection.last_batch = plan.iter().filter_map(|link| link.last_batch).max();
         for link in &plan {
             writeln!(out, "{} to be discarded", describe_batches(link))?;
         }
@@ -74,10 +80,11 @@ impl SpoolDiscardArguments {
             return Ok(());
         }
 
-        if io::stdin().is_terminal() && !self.yes {
-            confirm_deletion(&plan)?;
-            // The answer does not cover the metrics that have arrived while the question was open.
-            selection.accepted_before_ms = Some(newest + Duration::from_millis(1));
+        if !self.yes
+            && let Some(terminal) = find_terminal()?
+        {
+            confirm_deletion(terminal, &plan)?;
+            ensure_not_grown(&plan, &preview(&dir, selection.clone())?)?;
         }
 
         let change = SpoolChange {
@@ -100,13 +107,39 @@ fn preview(dir: &Path, selection: BatchSelection) -> Result<Vec<ChangedBatchTota
     apply_via_agent_or_directly(dir, &change)
 }
 
+/// Either stream may be redirected, as in a pipeline or under `xargs`.
+fn find_terminal() -> io::Result<Option<File>> {
+    let (stderr, stdin) = (io::stderr(), io::stdin());
+    for stream in [stderr.as_fd(), stdin.as_fd()] {
+        if stream.is_terminal() {
+            return Ok(Some(stream.try_clone_to_owned()?.into()));
+        }
+    }
+    Ok(None)
+}
+
 /// Fails unless the operator agrees. The question repeats the total, because standard output may be redirected.
-fn confirm_deletion(plan: &[ChangedBatchTotals]) -> Result<()> {
-    write!(io::stderr(), "Delete {}? This cannot be undone. [y/N] ", format_total(plan))?;
+fn confirm_deletion(mut terminal: File, plan: &[ChangedBatchTotals]) -> Result<()> {
+    const ADVICE: &str = "cannot ask for confirmation; add --yes";
+    write!(terminal, "Delete {}? This cannot be undone. [y/N] ", format_total(plan)).context(ADVICE)?;
 
     let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
+    BufReader::new(terminal).read_line(&mut answer).context(ADVICE)?;
     ensure!(matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes"), "nothing was discarded");
+    Ok(())
+}
+
+/// Fails if older batches have joined the selection while the question was open, for example by being set aside.
+fn ensure_not_grown(shown: &[ChangedBatchTotals], current: &[ChangedBatchTotals]) -> Result<()> {
+    for link in current {
+        ensure!(
+            shown
+                .iter()
+                .any(|shown| shown.link == link.link && shown.lines >= link.lines),
+            "nothing was discarded, because more metrics of link {} match now; run the command again",
+            link.link
+        );
+    }
     Ok(())
 }
 

@@ -58,14 +58,6 @@ pub(super) fn find_only_node(mesh: &Mesh) -> Result<NodeSettingsRef<'_>> {
     require_one_node(&nodes)
 }
 
-/// Whether `node` belongs to this host: by its spool if that is readable, and otherwise by its `host`.
-pub(super) fn is_local_node(node: NodeSettingsRef<'_>) -> bool {
-    match read_spool_owner(&node_dir(node)) {
-        Some(owner) => owner == node.name,
-        None => node.host.is_none_or(is_local_host),
-    }
-}
-
 /// Fails unless there is exactly one of the local `nodes`.
 pub(super) fn require_one_node<'m>(nodes: &[NodeSettingsRef<'m>]) -> Result<NodeSettingsRef<'m>> {
     match nodes {

@@ -42,7 +42,7 @@ pub(super) struct OutagesArguments {
     /// Read the history from this spool directory (`spool.dir` in the topology); also works if the node is stopped
     #[arg(long, value_name = "DIR", conflicts_with = "url")]
     dir: Option<PathBuf>,
-    /// The node's HTTP address [default: the local node, or its spool if it is stopped]
+    /// The node's HTTP address; defaults to 127.0.0.1:9613, or else to the only node on this host, or its spool
     #[arg(long)]
     url: Option<String>,
     #[command(flatten)]

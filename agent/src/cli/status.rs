@@ -39,17 +39,18 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 pub(super) struct StatusArguments {
     /// Show the whole mesh defined in this topology file, or in the installed one. Queries every node, and uses reports
-    /// from peers for unreachable nodes
+    /// from peers for unreachable nodes. With `--node`, it only names the file
     #[arg(short, long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_TOPOLOGY_FILE)]
     topology: Option<PathBuf>,
-    /// Show only this agent or consumer of the topology, on this host or another one
+    /// Show only this agent or consumer of the topology, on this host or another one. The TLS options default to the
+    /// topology's, as they do for the whole mesh
     #[arg(long, value_name = "NAME", conflicts_with_all = ["url", "site", "timeout"])]
     node: Option<String>,
     /// The node's HTTP address; defaults to 127.0.0.1:9613, or else to the only node on this host. Use https:// for TLS.
     /// With `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,
-    /// With `-t`, treat a node as unreachable if it does not respond within this time
+    /// For the whole mesh, treat a node as unreachable if it does not respond within this time
     #[arg(long, value_name = "DURATION", default_value = query::DEFAULT_QUERY_TIMEOUT, value_parser = parse_timeout, requires = "topology")]
     timeout: Duration,
     #[command(flatten)]
@@ -57,7 +58,7 @@ pub(super) struct StatusArguments {
     /// Refresh the status every two seconds
     #[arg(long, conflicts_with = "json")]
     watch: bool,
-    /// Print the node's raw `/status.json`; with `-t`, the status of every node
+    /// Print the node's raw `/status.json`; for the whole mesh, the status of every node
     #[arg(long)]
     json: bool,
     /// Run as a Nagios plugin. Exits with 0 for OK, 1 for a warning, 2 for a critical problem or an unreachable node,

@@ -55,11 +55,11 @@ pub(super) fn run(arguments: &SupportBundleArguments) -> Result<(), CliError> {
     if let Some(name) = node
         && source.named_dir.is_none()
     {
-        return Err(anyhow!("{name} is not on this host; run the command on its host").into());
+        return Err(anyhow!("{name} was not found on this host; run the command as root on its host").into());
     }
     let url = &source.url;
     let raw_status = fetch_status_json(&source);
-    let metrics = source.fetch_page("metrics");
+    let metrics = source.fetch_metrics();
 
     // A secret from one section can appear in another, so collect them all first.
     let mut redactor = Redactor::new(topology, url);

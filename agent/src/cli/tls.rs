@@ -11,8 +11,7 @@ use topology::model::{TlsClientSettings, TlsIdentityFiles};
 /// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
 pub(super) struct TlsArguments {
-    /// The CA certificates to trust (PEM); defaults to the topology's if the address is from there, and otherwise to the
-    /// system trust store
+    /// The CA certificates to trust (PEM); defaults to the system trust store
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The client certificate for mTLS (PEM)

@@ -13,7 +13,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 fn status_outages_and_support_read_the_named_node_and_no_other() {
     let deployment = Deployment::new("node-selection", &["a", "b"]);
     let topology = deployment.topology().agent("a", &[]).agent("b", &[]).write();
-    let _a = deployment.start_agent("a", &topology);
+    let a = deployment.start_agent("a", &topology);
     let mut b = deployment.start_agent("b", &topology);
 
     let file = topology.to_str().unwrap();
@@ -39,21 +39,24 @@ fn status_outages_and_support_read_the_named_node_and_no_other() {
     assert_eq!(run(&["status", "--check"], "b").status.code(), Some(2));
     assert!(run(&["outages"], "b").status.success(), "the history is on disk");
 
-    // In this file, `b` has the address at which `a` is running.
     let address = deployment.node("a").http_address();
-    fs::write(
-        &topology,
-        format!("mesh: m\nagents: {{ b: {{ listen: {{ stomp: 127.0.0.1:1, http: '{address}' }} }} }}"),
-    )
-    .unwrap();
-    let mistaken = run(&["status"], "b");
-    assert!(lossy_text(&mistaken.stderr).contains("another program than b"), "{mistaken:?}");
+    let write_topology = |mesh: &str, name: &str, keys: &str| {
+        let agent = format!("{name}: {{ {keys} listen: {{ stomp: 127.0.0.1:1, http: '{address}' }} }}");
+        fs::write(&topology, format!("mesh: {mesh}\nagents: {{ {agent} }}")).unwrap();
+    };
+    let mesh = a.status()["mesh"].as_str().unwrap().to_owned();
 
-    fs::write(
-        &topology,
-        format!("mesh: m\nagents: {{ b: {{ host: b.invalid, listen: {{ stomp: 127.0.0.1:1, http: '{address}' }} }} }}"),
-    )
-    .unwrap();
+    // The spool is out of reach, and the host has an alias.
+    write_topology(&mesh, "a", "host: alias.invalid,");
+    assert!(run(&["status"], "a").status.success());
+
+    for (mesh, name) in [(&*mesh, "b"), ("another", "a")] {
+        write_topology(mesh, name, "");
+        let mistaken = run(&["status", "--check"], name);
+        assert!(lossy_text(&mistaken.stdout).contains("UNKNOWN - another program"), "{mistaken:?}");
+    }
+
+    write_topology(&mesh, "b", "host: b.invalid,");
     let remote = run(&["status"], "b");
-    assert!(lossy_text(&remote.stderr).contains("run the command on its host"), "{remote:?}");
+    assert!(lossy_text(&remote.stderr).contains("run the command as root on its host"), "{remote:?}");
 }

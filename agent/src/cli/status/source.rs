@@ -4,17 +4,17 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use forwarder::tls::LazyTlsCredentials;
 use serde_json::Value;
 use status::NodeStatus;
 use status::survey::fetch::{NodeHttpFetcher, NodeQueryTimeouts};
 use status::survey::mesh_client::reachable_http_url;
-use topology::model::{ListenProtocol, NodeSettingsRef, TlsClientSettings};
+use topology::model::{ListenProtocol, NodeSettingsRef, TlsClientSettings, is_loopback};
 use topology::{Mesh, Topology};
 
 use crate::cli::control::query_agent;
-use crate::cli::local_node::{find_local_nodes, is_local_node, local_address, node_dir};
+use crate::cli::local_node::{find_local_nodes, local_address, node_dir, read_spool_owner};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, load_topology, query};
 use crate::node::control::ControlRequest;
@@ -33,8 +33,8 @@ pub(in crate::cli) struct NodeStatusSource {
     pub(in crate::cli) url: String,
     /// The directory of the node that `--node` names, if it is on this host.
     pub(in crate::cli) named_dir: Option<PathBuf>,
-    /// The name from `--node`. Another node may be listening on its address.
-    expected_name: Option<String>,
+    /// The mesh and the name of the node that `--node` names. Another node may be listening on its address.
+    expected_identity: Option<(String, String)>,
     /// The directory of a local node without an `http` listener, whose control socket replaces `url`.
     control_dir: Option<PathBuf>,
     tls: TlsClientSettings,
@@ -52,7 +52,7 @@ impl NodeStatusSource {
         let mut source = Self {
             url: tls.single_node_url(url.unwrap_or(DEFAULT_ADDRESS))?,
             named_dir: None,
-            expected_name: name.map(str::to_owned),
+            expected_identity: None,
             control_dir: None,
             tls: tls.client_config(),
         };
@@ -80,22 +80,35 @@ impl NodeStatusSource {
         node: NodeSettingsRef<'_>,
         tls: &TlsArguments,
     ) -> Result<()> {
-        let is_local = is_local_node(node);
-        if is_local {
-            self.named_dir = Some(node_dir(node));
-        }
-        if is_local && !tls.has_files() {
+        self.expected_identity = Some((mesh.name.clone(), node.name.to_owned()));
+        let dir = node_dir(node);
+        let owns_spool = read_spool_owner(&dir).is_some_and(|owner| owner == node.name);
+
+        // An ordinary user cannot read the spool, and `host` may be an alias, so the node itself has to show that it is here.
+        if !tls.has_files() {
             self.select_local_node(node);
-            return Ok(());
+            if owns_spool || (self.control_dir.is_none() && self.fetch_status_json().is_ok()) {
+                self.named_dir = Some(dir);
+                return Ok(());
+            }
+            self.control_dir = None;
+        }
+
+        let is_local = owns_spool || node.host.is_none_or(is_loopback);
+        if is_local {
+            self.named_dir = Some(dir);
         }
 
         let roster = mesh.roster();
         let member = roster.members.iter().find(|member| member.name == node.name);
-        self.url = member
-            .and_then(|member| reachable_http_url(member, tls.has_files(), is_local))
-            .with_context(|| {
-                format!("{} has no HTTP listener for other hosts; run the command on its host", node.name)
-            })?;
+        let Some(url) = member.and_then(|member| reachable_http_url(member, tls.has_files(), is_local))
+        else {
+            bail!(
+                "{} does not respond on this host, and has no HTTP listener for other hosts; run the command as root on its host",
+                node.name
+            );
+        };
+        self.url = tls.single_node_url(&url)?;
         self.tls = tls.client_config_for_mesh(mesh);
         Ok(())
     }
@@ -121,19 +134,27 @@ impl NodeStatusSource {
             None => self.fetch_page("status.json")?,
         };
 
-        if let Some(name) = &self.expected_name {
+        if let Some((mesh, name)) = &self.expected_identity {
             let status: Value = serde_json::from_str(&json).unwrap_or_default();
             ensure!(
-                status["name"] == **name,
-                "another program than {name} responds at {}; check that {name} is running with this topology",
+                status["mesh"] == **mesh && status["name"] == **name,
+                "another program than {name} of mesh {mesh} responds at {}; check that {name} is running with this topology",
                 self.url
             );
         }
         Ok(json)
     }
 
+    pub(in crate::cli) fn fetch_metrics(&self) -> Result<String> {
+        // Only the status shows whether this is the right node.
+        if self.expected_identity.is_some() {
+            self.fetch_status_json()?;
+        }
+        self.fetch_page("metrics")
+    }
+
     /// Fetches the HTTP endpoint `page`.
-    pub(in crate::cli) fn fetch_page(&self, page: &str) -> Result<String> {
+    fn fetch_page(&self, page: &str) -> Result<String> {
         ensure!(self.control_dir.is_none(), "the node has no `http` listener; add one, or pass --url");
 
         let fetcher = NodeHttpFetcher::new(

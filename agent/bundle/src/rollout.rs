@@ -110,9 +110,20 @@ fn sort_into_stages<'m>(mesh: &'m Mesh, pairs: &[(&str, &str)]) -> Vec<Vec<&'m s
                 ready.insert(machine);
             }
         }
-        // Machines that wait for each other have no safe order.
+        // Machines that wait for each other have no safe order. Those that only wait for them still come later.
         if ready.is_empty() {
-            ready.extend(waiting.keys());
+            let ancestors: BTreeMap<_, _> = waiting
+                .keys()
+                .map(|&machine| (machine, find_ancestors(&waiting, machine)))
+                .collect();
+            for (machine, own_ancestors) in &ancestors {
+                if own_ancestors
+                    .iter()
+                    .all(|ancestor| ancestors[ancestor].contains(machine))
+                {
+                    ready.insert(machine);
+                }
+            }
         }
 
         waiting.retain(|machine, _| !ready.contains(machine));
@@ -120,6 +131,20 @@ fn sort_into_stages<'m>(mesh: &'m Mesh, pairs: &[(&str, &str)]) -> Vec<Vec<&'m s
         stages.push(names.filter(|name| ready.contains(&machines[name])).collect());
     }
     stages
+}
+
+/// Returns the keys of `predecessors` that `start` waits for, directly or through others.
+fn find_ancestors<T: Ord + Copy>(predecessors: &BTreeMap<T, BTreeSet<T>>, start: T) -> BTreeSet<T> {
+    let mut ancestors = BTreeSet::new();
+    let mut unvisited = vec![start];
+    while let Some(next) = unvisited.pop() {
+        for &predecessor in &predecessors[&next] {
+            if predecessors.contains_key(&predecessor) && ancestors.insert(predecessor) {
+                unvisited.push(predecessor);
+            }
+        }
+    }
+    ancestors
 }
 
 /// The bundles that one command installs on one host.
@@ -257,5 +282,23 @@ consumers:
 
         assert_eq!(node_stages(&mesh), [&["dmz", "c1", "c2"][..], &["hub"], &["site"]]);
         assert_eq!(upgrade_stages(&mesh), [&["site", "dmz"][..], &["hub"], &["c1", "c2"]]);
+    }
+
+    #[test]
+    fn a_reader_is_upgraded_after_senders_that_wait_for_each_other() {
+        let mesh = Topology::parse(
+            "mesh: m
+brokers: { mq: { urls: [stomp://mq] } }
+agents:
+  archive: { host: archive, collect: mq }
+  a1: { host: db1, forward: mq }
+  a2: { host: db2, forward: mq }
+consumers:
+  c1: { host: db1, from: mq, graphite: [graphite] }
+  c2: { host: db2, from: mq, graphite: [graphite] }",
+        )
+        .unwrap();
+
+        assert_eq!(upgrade_stages(&mesh), [&["a1", "a2", "c1", "c2"][..], &["archive"]]);
     }
 }

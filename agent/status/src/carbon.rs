@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail};
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
 use pipeline::delivery::{
@@ -325,11 +325,15 @@ pub async fn check_graphite_web(web: &GraphiteWebSettings) -> Result<()> {
     let series = fetch_counter_series(web).await.map_err(|error| {
         anyhow!("cannot be queried: {error}; check the address and the login in `graphite_web`")
     })?;
-    ensure!(
-        caches_with_stale_counters(&series, &web.prefix).is_some(),
-        "{}; check `graphite_web`, or wait a minute if carbon has just started",
-        describe_missing_counters(web)
-    );
+    let Some(stale_caches) = caches_with_stale_counters(&series, &web.prefix) else {
+        bail!(
+            "{}; check `graphite_web`, or wait a minute if carbon has just started",
+            describe_missing_counters(web)
+        );
+    };
+    if let Some(instance) = stale_caches.first() {
+        bail!("the counters of {instance} have stopped; start that cache, or list the others in `instances`");
+    }
     Ok(())
 }
 

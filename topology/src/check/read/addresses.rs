@@ -11,6 +11,9 @@ const MUNIN_PORT: u16 = 4949;
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
+/// STOMP and AMQP, each with and without TLS.
+const BROKER_PORTS: [u16; 4] = [STOMP_PORT, STOMP_TLS_PORT, 5672, 5671];
+
 const MAX_DNS_NAME_BYTES: usize = 253;
 const MAX_DNS_LABEL_BYTES: usize = 63;
 
@@ -52,14 +55,25 @@ pub(crate) fn parse_broker_url(text: &str) -> ConfigParseResult<BrokerUrl> {
 
 /// Parses a Graphite address: `host[:port]` or `graphite://host[:port]`.
 pub(crate) fn parse_graphite_address(text: &str) -> ConfigParseResult<Endpoint> {
-    match split_scheme(text)? {
-        None => parse_endpoint(text, GRAPHITE_PORT),
-        Some(("graphite", rest)) => parse_endpoint(rest, GRAPHITE_PORT),
-        Some((scheme, _)) => parse_error(
-            format!("{}:// is not supported for Graphite", escape_for_message(scheme)),
-            "use HOST:PORT with the port of carbon's line receiver",
-        ),
+    let endpoint = match split_scheme(text)? {
+        None => parse_endpoint(text, GRAPHITE_PORT)?,
+        Some(("graphite", rest)) => parse_endpoint(rest, GRAPHITE_PORT)?,
+        Some((scheme, _)) => {
+            return parse_error(
+                format!("{}:// is not supported for Graphite", escape_for_message(scheme)),
+                "use HOST:PORT with the port of carbon's line receiver",
+            );
+        }
+    };
+
+    // A broker ignores a short write and closes the connection, which looks exactly like Graphite's receipt.
+    if BROKER_PORTS.contains(&endpoint.port) {
+        return parse_error(
+            format!("{endpoint} is the port of a broker, which would discard Graphite plaintext"),
+            "use the port of carbon's line receiver, or a stomp:// URL for a broker",
+        );
     }
+    Ok(endpoint)
 }
 
 /// Parses the address of a munin-node: `host[:port]`.
@@ -380,6 +394,7 @@ mod tests {
 
     #[test]
     fn the_default_port_of_a_graphite_is_2003() {
+        assert!(error_text(parse_graphite_address("mq:61613")).contains("the port of a broker"));
         assert_eq!(parse_graphite_address("g").unwrap().to_string(), "g:2003");
         assert_eq!(parse_graphite_address("graphite://[::1]:7").unwrap().to_string(), "[::1]:7");
     }

@@ -34,8 +34,10 @@ enum Failure {
     Rejected,
     /// The next hop is down, or cannot be reached.
     Unavailable,
-    /// A poll target or graphite-web did not respond properly, which does not prevent delivery.
-    Auxiliary,
+    /// A poll target did not respond properly, which does not affect other metrics.
+    Poll,
+    /// graphite-web did not return carbon's counters, which does not prevent delivery.
+    GraphiteWeb,
 }
 
 /// Checks the nodes that will run and prints the results. Returns the warnings.
@@ -83,6 +85,10 @@ pub(super) fn check_nodes(
             warnings.push(format!("{name} cannot deliver metrics until the faults above are fixed"));
         }
 
+        if failures.contains(&Failure::GraphiteWeb) {
+            warnings.push(format!("{name} cannot detect carbon's drops until its `graphite_web` works"));
+        }
+
         if failures.contains(&Failure::Unavailable) {
             if !ignore_connection_errors && unit.is_active && has_working_connections(old_mesh, &unit.name)? {
                 bail!(
@@ -114,7 +120,7 @@ fn report_outcomes(outcomes: &[CheckOutcome], staged: &StagedCredentials) -> Vec
             {
                 continue;
             }
-            Some(Failure::Unavailable | Failure::Auxiliary) => "down",
+            Some(Failure::Unavailable | Failure::Poll) => "down",
             Some(_) => "FAULT",
         };
         report(staged.restore_paths(&outcome.format(label)));
@@ -175,7 +181,8 @@ fn classify_outcome(outcome: &CheckOutcome) -> Option<Failure> {
     Some(match outcome.kind {
         CheckKind::Spool | CheckKind::Listener => Failure::Host,
         CheckKind::Certificate | CheckKind::User => Failure::CredentialFile,
-        CheckKind::PollTarget | CheckKind::GraphiteWeb => Failure::Auxiliary,
+        CheckKind::PollTarget => Failure::Poll,
+        CheckKind::GraphiteWeb => Failure::GraphiteWeb,
         CheckKind::Upstream | CheckKind::ReplyQueue | CheckKind::SenderVerification => {
             classify_connection_error(error)
         }

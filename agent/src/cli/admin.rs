@@ -148,6 +148,9 @@ impl AgentSelectorArguments {
 
         let mesh = load_topology(&self.topology)?;
         if let Some(name) = &self.node {
+            if mesh.consumer(name).is_ok() {
+                return Err(anyhow!("{name} is a consumer, and this command applies only to agents").into());
+            }
             let agent = mesh
                 .agent(name)
                 .map_err(|error| CliError::no_such_node(&self.topology, &error))?;

@@ -25,7 +25,7 @@ pub(super) struct DemoArguments {
     /// Duration of the non-interactive run; the interactive demo runs until you quit
     #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// Metrics to generate per second
+    /// Metrics to generate per second, from 100 to 500000
     #[arg(long, value_name = "METRICS", default_value_t = 20_000, value_parser = value_parser!(u32).range(100..=500_000))]
     rate: u32,
 }

@@ -57,6 +57,9 @@ pub(super) struct EmitArguments {
     /// Do not prefix the metric name with the host name
     #[arg(long, conflicts_with = "prefix")]
     no_host: bool,
+    /// The broker's virtual host
+    #[arg(long, value_name = "NAME", default_value = "/")]
+    vhost: String,
     /// The user to log in as
     #[arg(long, value_name = "USER", requires = "passcode_file")]
     login: Option<String>,
@@ -229,7 +232,7 @@ impl EmitArguments {
     async fn connect(&self) -> Result<EmitStompSession> {
         let upstream = StompUpstream {
             endpoints: vec![self.endpoint()],
-            vhost: "/".to_owned(),
+            vhost: self.vhost.clone(),
             login: self.login.clone(),
             passcode_file: self.passcode_file.clone(),
             is_agent: true,

@@ -1,7 +1,7 @@
 //! Parses a metric name pattern on the command line. Users paste these from Graphite, so they may also have the
 //! wildcards that a topology rejects: `{a,b}`, `[0-9]` and `?`.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use topology::mistyped::check_glob;
 use topology::model::NamePattern;
 
@@ -15,10 +15,11 @@ pub(super) fn parse_pattern_argument(text: &str) -> Result<NamePattern> {
 
     // Apart from Graphite's wildcards, the text must be a valid glob.
     let glob = NamePattern::parse(&text.replace(GRAPHITE_WILDCARD_CHARS, "_"))?;
-    check_glob(text)?;
     if !text.contains(GRAPHITE_WILDCARD_CHARS) {
+        check_glob(text)?;
         return Ok(glob);
     }
+    check_glob(&text.replace(',', "_"))?;
     Ok(NamePattern::parse(&format!("regex ^{}$", translate_to_regex(text)?))?)
 }
 
@@ -45,10 +46,9 @@ fn translate_to_regex(glob: &str) -> Result<String> {
             }
             '[' => {
                 let (class, rest) = chars.as_str().split_once(']').context("has a `[` without a `]`")?;
-                regex += &translate_class(class);
+                regex += &translate_class(class)?;
                 chars = rest.chars();
             }
-            ']' => bail!("has a `]` without a `[`"),
             _ => regex += &regex_syntax::escape(&char.to_string()),
         }
     }
@@ -57,13 +57,16 @@ fn translate_to_regex(glob: &str) -> Result<String> {
     Ok(regex)
 }
 
-/// Translates the text between brackets. A leading `!` negates it, and `-` forms a range.
-fn translate_class(class: &str) -> String {
-    let escape = |members| regex_syntax::escape(members).replace(r"\-", "-");
-    match class.strip_prefix('!') {
-        Some(members) => format!("[^{}.]", escape(members)),
-        None => format!("[{}]", escape(class)),
-    }
+/// Translates the text between brackets. A leading `!` negates it, and `-` forms a range. It never matches a dot.
+fn translate_class(class: &str) -> Result<String> {
+    let (negation, members) = match class.strip_prefix('!') {
+        Some(members) => ("^", members),
+        None => ("", class),
+    };
+    ensure!(!members.is_empty(), "has no characters between `[` and `]`");
+
+    let members = regex_syntax::escape(members).replace(r"\-", "-");
+    Ok(format!("[[{negation}{members}]&&[^.]]"))
 }
 
 #[cfg(test)]
@@ -81,6 +84,8 @@ mod tests {
             ("a.{b*,c{1,2}}.**", "a.bb.x.y a.c2.x", "a.c3.x a.c.x"),
             ("a{,s}.b+c", "a.b+c as.b+c", "a.bbc aXb+c"),
             ("web[0-9a].x?", "web1.xy weba.x1", "webb.xy web1.x web1.x."),
+            ("web[1,2].disk[[]0]", "web2.disk[0]", "web3.disk[0] web1.disk0"),
+            ("web[+-9]1", "web-1", "web.1"),
             ("web[!12]x", "web3x", "web1x web.x"),
             ("k=a,b.?", "k=a,b.c", "k=a.c b.c"),
         ] {
@@ -95,6 +100,7 @@ mod tests {
         for (pattern, reason) in [
             ("{a,b", "without a `}`"),
             ("a}", "without a `{`"),
+            ("a[!]", "no characters"),
             ("a[1", "without a `]`"),
             ("{a, b}.c", "whitespace"),
             ("{a,b}.", "end with a dot"),

@@ -27,8 +27,8 @@ const MAX_TRACKED_LINES: usize = 10_000_000;
 
 #[derive(Debug, Args)]
 pub(super) struct TestSinkArguments {
-    /// The address to listen on
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:2003")]
+    /// The IP address and port to listen on
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:2003")]
     listen: SocketAddr,
 }
 

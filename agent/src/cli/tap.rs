@@ -21,8 +21,8 @@ use crate::node::control::{self, ControlRequest};
 
 #[derive(Debug, Args)]
 pub(super) struct TapArguments {
-    /// Show metrics whose names match this pattern after rules are applied, such as 'web.*.load'; `**` also matches
-    /// dots
+    /// Show metrics whose names match this pattern after rules are applied, such as '{web,db}.*.load'; `**` also
+    /// matches dots
     #[arg(value_parser = parse_pattern_argument)]
     pattern: NamePattern,
     /// Show only metrics from this sender, as named in the first output column

@@ -32,8 +32,8 @@ pub(super) const DEFAULT_AGENT_NAME: &str = "edge";
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("deployment").multiple(true)))]
 pub(in crate::cli) struct TopologyInitArguments {
-    /// Where to send metrics: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a broker at
-    /// stomp://HOST:PORT or stomp+tls://HOST:PORT. If omitted, the command runs interactively
+    /// Where to send metrics: Graphite at HOST:PORT or graphite://HOST:PORT, remote write at
+    /// prometheus+http(s)://HOST/api/v1/write, or a broker at stomp://HOST:PORT or stomp+tls://HOST:PORT. If omitted, the command runs interactively
     #[arg(long, value_name = "URL", value_parser = StarterNextHop::parse)]
     to: Option<StarterNextHop>,
     /// The user name for the broker or remote write endpoint
@@ -54,15 +54,15 @@ pub(in crate::cli) struct TopologyInitArguments {
     /// Like --site, for an agent that Prometheus and other nodes cannot connect to
     #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse, group = "deployment")]
     dmz: Vec<DeploymentNode>,
-    /// A host that runs a consumer for the sites; defaults to the database host. Repeat for each consumer, even
+    /// With --site or --dmz, a host that runs a consumer; defaults to the database host. Repeat for each consumer, even
     /// if they share a host
     #[arg(long, value_name = "[NAME=]HOST", value_parser = DeploymentNode::parse)]
     consumer_host: Vec<DeploymentNode>,
-    /// The URL of graphite-web. With it, the consumers catch up as fast as carbon's cache allows, and report and replay
+    /// With --site or --dmz, the URL of graphite-web. The consumers then catch up as fast as carbon's cache allows, and report and replay
     /// the metrics that carbon drops
     #[arg(long, value_name = "URL")]
     graphite_web: Option<String>,
-    /// The name of the sites' broker; defaults to the first label of its host name
+    /// With --site or --dmz, the name of the broker; defaults to the first label of its host name
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     broker: Option<String>,
     /// Allow other hosts to send metrics and read the status without authentication

@@ -244,7 +244,7 @@ impl OutageHistory {
         let mut sections = Vec::new();
 
         if self.outages.is_empty() {
-            sections.push("no link of this node was down or stalled\n".to_owned());
+            sections.push("no link of this node was down or stalled for over 45 s\n".to_owned());
         } else {
             let headings =
                 ["LINK", "OUTAGE (UTC)", "LASTED", "WAITED", "DRAINED", "LOST", "STATE", "LAST ERROR"];

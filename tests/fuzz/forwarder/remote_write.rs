@@ -156,9 +156,11 @@ fn read_chunk(chunk: &[u8]) {
     drop(encode_request(chunk, V1, true));
     drop(encode_request(chunk, V2, false));
 
-    let Ok((lines, _)) = chunk_to_lines(chunk) else { return };
+    let Ok((lines, omitted)) = chunk_to_lines(chunk) else { return };
     let summary = RemoteWriteChunk::parse_summary(chunk).unwrap();
-    assert!(memchr::memchr_iter(b'\n', &lines).count() <= summary.metric_count() as usize);
+    // A native histogram becomes two lines, its sum and its count.
+    let max_lines = u64::from(summary.metric_count()) + omitted.histograms;
+    assert!(memchr::memchr_iter(b'\n', &lines).count() as u64 <= max_lines);
 
     if let Ok(restored) = chunk_from_lines(&sender(V1), &lines) {
         assert_eq!(str::from_utf8(&chunk_to_lines(&restored).unwrap().0), str::from_utf8(&lines));

@@ -156,7 +156,9 @@ fn read_chunk(chunk: &[u8]) {
     drop(encode_request(chunk, V1, true));
     drop(encode_request(chunk, V2, false));
 
-    let Ok((lines, omitted)) = chunk_to_lines(chunk) else { return };
+    let Ok((lines, omitted)) = chunk_to_lines(chunk) else {
+        return;
+    };
     let summary = RemoteWriteChunk::parse_summary(chunk).unwrap();
     // A native histogram becomes two lines, its sum and its count.
     let max_lines = u64::from(summary.metric_count()) + omitted.histograms;

@@ -2,20 +2,19 @@
 
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use spool::{ReadOnlySpool, SpoolLinkReport};
 use status::NodeStatus;
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use super::note_open_buckets;
 use crate::cli::CliError;
 use crate::cli::control::query_agent;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::query::block_on;
 use crate::cli::status::screen::{TableCell, TerminalCapabilities};
 use crate::node::control::ControlRequest;
 
@@ -47,9 +46,15 @@ pub(super) fn print_status(dir: &Path, json: bool) -> Result<(), CliError> {
 /// Returns `None` unless the node is running, and responds to this user.
 fn query_running_node(dir: &Path) -> Option<Vec<SpoolLinkReport>> {
     let dir = dir.to_owned();
-    let query = move || query_agent::<NodeStatus>(&dir, &ControlRequest::Status);
-    match block_on(async { timeout(NODE_TIMEOUT, spawn_blocking(query)).await }) {
-        Ok(Ok(Ok(Ok(Some(status))))) => Some(status.spool.links),
+    let (sender, receiver) = mpsc::sync_channel(1);
+    thread::spawn(move || {
+        sender
+            .send(query_agent::<NodeStatus>(&dir, &ControlRequest::Status))
+            .ok()
+    });
+
+    match receiver.recv_timeout(NODE_TIMEOUT) {
+        Ok(Ok(Some(status))) => Some(status.spool.links),
         _ => None,
     }
 }

@@ -307,7 +307,7 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
         line.unwrap_or(&report).starts_with("ok ")
     };
     poll_until(WAIT_TIMEOUT, "a passing check", || {
-        ok_if(check_graphite_web(&format!("'{}'", web.url())), ())
+        ok_if(check_graphite_web(&format!("'{}'", web.url())), "a fault")
     });
     assert!(!check_graphite_web(&format!("'{}/wrong'", web.url())));
     assert!(!check_graphite_web(&format!("{{ url: '{}', prefix: wrong }}", web.url())));

@@ -46,8 +46,8 @@ pub(super) struct StatusArguments {
     /// topology's, as they do for the whole mesh
     #[arg(long, value_name = "NAME", conflicts_with_all = ["url", "site", "timeout"])]
     node: Option<String>,
-    /// The node's HTTP address; defaults to 127.0.0.1:9613, or else to the only node on this host. Use https:// for TLS.
-    /// With `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
+    /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens there, the only node on this host. Use
+    /// https:// for TLS. With `-t`, overrides a node's address, such as eu=127.0.0.1:9700 for an SSH tunnel
     #[arg(long)]
     url: Vec<String>,
     /// For the whole mesh, treat a node as unreachable if it does not respond within this time

@@ -38,7 +38,7 @@ pub(super) struct SupportBundleArguments {
     /// The node name, if this host has several nodes
     #[arg(long, value_name = "NAME", conflicts_with = "url")]
     node: Option<String>,
-    /// The node's HTTP address; defaults to 127.0.0.1:9613, or else to the only node on this host
+    /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens there, the only node on this host
     #[arg(long)]
     url: Option<String>,
     #[command(flatten)]

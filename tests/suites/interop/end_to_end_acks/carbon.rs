@@ -298,20 +298,26 @@ fn dropped_creates_are_reported_and_one_command_repairs_them() {
 
     let check_graphite_web = |setting: &str| {
         let file = mesh.file_path("check.yaml");
-        let link = format!("to: 'graphite://{}', graphite_web: {setting}", carbon.address());
+        let link = format!("name: g, to: 'graphite://{}', graphite_web: {setting}", carbon.address());
         let agent = format!("spool: {{ dir: '{}' }}, forward: {{ {link} }}", mesh.file_path("check"));
         std::fs::write(&file, format!("mesh: m\nagents: {{ a: {{ {agent} }} }}")).unwrap();
 
-        let report = lossy_text(&run_packetboat(&["topology", "check", &file, "--node", "a"]).stdout);
+        let output = run_packetboat(&["topology", "check", &file, "--node", "a"]);
+        let report = lossy_text(&output.stdout);
         let line = report.lines().find(|line| line.contains("(graphite_web)"));
-        line.unwrap_or(&report).starts_with("ok ")
+        line.unwrap_or_else(|| panic!("{output:?}")).to_owned()
     };
     poll_until(WAIT_TIMEOUT, "a passing check", || {
-        ok_if(check_graphite_web(&format!("'{}'", web.url())), "a fault")
+        let line = check_graphite_web(&format!("'{}'", web.url()));
+        ok_if(line.starts_with("ok "), line)
     });
-    assert!(!check_graphite_web(&format!("'{}/wrong'", web.url())));
-    assert!(!check_graphite_web(&format!("{{ url: '{}', prefix: wrong }}", web.url())));
-    assert!(!check_graphite_web("'http://127.0.0.1:1'"));
+    let url = web.url();
+    for wrong in
+        [&format!("'{url}/wrong'"), &format!("{{ url: '{url}', prefix: wrong }}"), "'http://127.0.0.1:1'"]
+    {
+        let line = check_graphite_web(wrong);
+        assert!(line.starts_with("FAULT "), "{line}");
+    }
 
     mesh.send_and_wait_for_acks(2000);
     for expected_text in ["droppedCreates is rising", "MAX_CREATES_PER_MINUTE", "packetboat replay"] {

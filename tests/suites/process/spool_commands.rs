@@ -232,7 +232,7 @@ fn a_time_range_is_shown_with_its_meaning() {
     let range = "from 2020-01-02 08:10:00 to 2020-01-02 08:20:59 UTC";
     let export = lossy_text(&run("export").stderr);
     assert!(export.contains(&format!("by timestamp, not by delivery time: {range}")), "{export}");
-    let replay = lossy_text(&run("replay").stdout);
+    let replay = lossy_text(&run("replay").stderr);
     assert!(replay.contains(&format!("by delivery time, not by timestamp: {range}")), "{replay}");
 }
 

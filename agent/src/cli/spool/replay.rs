@@ -55,7 +55,7 @@ impl SpoolReplayArguments {
         let range = self.range.to_time_range(now)?;
         let TimeRange { first: from, last: to } = range;
         let dir = &self.spool.find_dir()?;
-        writeln!(PipeTolerantWriter(io::stdout()), "{}", describe_replay_range(range))?;
+        writeln!(PipeTolerantWriter(io::stderr()), "note: {}", describe_replay_range(range))?;
         warn_and_wait_if_old(from, now, self.dry_run)?;
 
         let replay_change = |scope: ReplayBatchScope| SpoolChange {

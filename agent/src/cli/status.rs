@@ -42,8 +42,7 @@ pub(super) struct StatusArguments {
     /// from peers for unreachable nodes. With `--node`, it only names the file
     #[arg(short, long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_TOPOLOGY_FILE)]
     topology: Option<PathBuf>,
-    /// Show only this agent or consumer of the topology, on this host or another one. The TLS options default to the
-    /// topology's, as they do for the whole mesh
+    /// Show only this agent or consumer of the topology, on this host or another one
     #[arg(long, value_name = "NAME", conflicts_with_all = ["url", "site", "timeout"])]
     node: Option<String>,
     /// The node's HTTP address [default: 127.0.0.1:9613]; if nothing listens there, the only node on this host. Use

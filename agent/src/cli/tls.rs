@@ -11,7 +11,8 @@ use topology::model::{TlsClientSettings, TlsIdentityFiles};
 /// The trusted CAs and the client certificate.
 #[derive(Debug, Default, Args)]
 pub(super) struct TlsArguments {
-    /// The CA certificates to trust (PEM); defaults to the system trust store
+    /// The CA certificates to trust (PEM); defaults to the system trust store. `audit`, `status -t` and `--node` use the
+    /// topology's TLS files instead
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// The client certificate for mTLS (PEM)

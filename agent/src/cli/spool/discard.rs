@@ -109,7 +109,8 @@ fn preview(dir: &Path, selection: BatchSelection) -> Result<Vec<ChangedBatchTota
 
 /// Either stream may be redirected, as in a pipeline or under `xargs`.
 fn find_terminal() -> io::Result<Option<File>> {
-    let (stderr, stdin) = (io::stderr(), io::stdin());
+    let stderr = io::stderr();
+    let stdin = io::stdin();
     for stream in [stderr.as_fd(), stdin.as_fd()] {
         if stream.is_terminal() {
             return Ok(Some(stream.try_clone_to_owned()?.into()));

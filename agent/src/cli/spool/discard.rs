@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::humanize::{format_count, format_thousands};
+use forwarder::humanize::format_count;
 use spool::{BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction};
 
 use super::change::{apply_via_agent_or_directly, describe_batches};
@@ -57,8 +57,11 @@ impl SpoolDiscardArguments {
             return Ok(());
         }
 
-        // Metrics that arrive from now on are not part of what the operator has seen.
-        selection.last_batch = plan.iter().filter_map(|link| link.last_batch).max();
+        // Metrics that arrive from now on are not part of what the operator has seen. A plan with only a replay has no
+        // batches, and the default precedes all of them.
+        let last_shown_batch = plan.iter().filter_map(|link| link.last_batch).max();
+        selection.last_batch = Some(last_shown_batch.unwrap_or_default());
+
         for link in &plan {
             writeln!(out, "{} to be discarded", describe_batches(link))?;
         }
@@ -68,9 +71,8 @@ impl SpoolDiscardArguments {
             for link in unacknowledged {
                 writeln!(
                     out,
-                    "these include {} of link {} that a broker has confirmed and no consumer has acknowledged; they \
-                     could no longer be resent",
-                    format_thousands(link.lines),
+                    "this includes {} of link {}, which could not be resent if the broker lost them",
+                    format_count(link.lines, "unacknowledged metric", "unacknowledged metrics"),
                     link.link
                 )?;
             }

@@ -9,7 +9,7 @@ resources:
 images:
   - name: localhost/packetboat
     newName: registry.example.net/packetboat # CHANGE THIS
-    newTag: 0.7.0
+    newTag: 0.8.0
 # The ConfigMap name ends in a content hash, so a topology change triggers a rolling restart.
 configMapGenerator:
   - name: packetboat-topology

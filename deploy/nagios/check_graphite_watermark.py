@@ -23,7 +23,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
 STATUS_NAMES = ["OK", "WARNING", "CRITICAL", "UNKNOWN"]

@@ -6,7 +6,6 @@ mod aggregates;
 mod backlogs;
 mod change;
 mod clients;
-mod defaults;
 #[cfg(test)]
 mod every_key;
 mod infrastructure;
@@ -21,7 +20,6 @@ use change::TopologyChangeEffect::{Orphan, Reload, Reroute, Restart, Start};
 use change::{ALL_NODES, NodeChangeRecorder, PlannedChanges};
 
 pub use change::{PlannedChange, SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
-pub use defaults::describe_new_defaults;
 
 /// Maximum number of segments in an example name.
 const MAX_SAMPLE_SEGMENTS: usize = 10;

@@ -239,11 +239,9 @@ pub(super) fn write_script(
     }
 
     let all_hosts: Vec<&str> = all_hosts.into_iter().collect();
-    let new_defaults = topology::plan::describe_new_defaults(mesh).join("\n");
     let script = SCRIPT_TEMPLATE
         .replace("@STEPS@", &lines.join("\n"))
         .replace("@VERSION@", env!("CARGO_PKG_VERSION"))
-        .replace("@NEW_DEFAULTS@", &ShellWord::new(&new_defaults).to_string())
         .replace("@HOSTS@", &all_hosts.join(" "))
         .replace("@UPGRADE_ORDER@", &upgrade_order.join(" "))
         .replace("@DATABASES@", &Vec::from_iter(databases).join(" "))

@@ -21,15 +21,13 @@ set -eu
 directory=$(dirname "$0")
 topology=@TOPOLOGY@
 bundle_version=@VERSION@
-# shellcheck disable=SC2016
-new_defaults=@NEW_DEFAULTS@
 known_hosts='@HOSTS@'
 upgrade_order='@UPGRADE_ORDER@'
 manual_archives='@MANUAL_ARCHIVES@'
 databases='@DATABASES@'
 selected_hosts='' skipped_hosts='' failed_hosts='' refusing_hosts='' pending_archives='' checked_archives='' changed_logins=''
 package='' server_options='' node_options=''
-user=root installs_all=false is_dry_run=false changes_defaults=false
+user=root installs_all=false is_dry_run=false
 prometheus_host=$(cat "$directory/installed/prometheus-host" 2>/dev/null || true)
 
 # Each line is a step: its stage, the kind of its host, the host, the archives of the servers that the host connects to,
@@ -127,7 +125,6 @@ record_answer() {
             ;;
         *:*:?*)
             plan='upgrade, and install the bundle'
-            case $version in 0.[0-6].*) changes_defaults=true ;; esac
             echo "$step" | tee -a "$work/upgrades" >>"$work/changed"
             ;;
         *) echo "$step" >>"$work/changed" ;;
@@ -152,10 +149,6 @@ check_hosts() {
     done 3<"$work/steps"
     echo
 
-    if $changes_defaults && [ -n "$new_defaults" ]; then
-        echo "note: the upgrade changes these defaults:"
-        echo "$new_defaults" | sed 's/^/  /'
-    fi
     for login in $changed_logins; do
         [ -z "$skipped_hosts$selected_hosts" ] || contains "$checked_archives" "$login.tar" ||
             echo "warning: the passcode of $login changes, so a host that is left out and uses it cannot deliver until it gets its bundle"

@@ -145,7 +145,7 @@ fn the_rollout_installs_what_the_hosts_lack_in_order_and_stops_after_a_failed_st
 #[test]
 fn an_upgrade_begins_at_the_sites_and_stops_at_the_first_unhealthy_host() {
     let workstation = Workstation::new();
-    let hosts = "printf 'version: 0.6.0\\npackage: 9.0.0\\n' | tee db.check >dmz.check; \
+    let hosts = "printf 'version: 0.7.0\\npackage: 9.0.0\\n' | tee db.check >dmz.check; \
                  printf 'version: none\\npackage: 9.0.0\\n' >us.check";
 
     let output = workstation.assert_run(
@@ -153,7 +153,7 @@ fn an_upgrade_begins_at_the_sites_and_stops_at_the_first_unhealthy_host() {
         true,
         "upgrade:dmz upgrade:db install:db set-up:us install:dmz",
     );
-    assert!(output.contains("0.6.0 -> 9.0.0") && output.contains("warning: the alert rules"), "{output}");
+    assert!(output.contains("0.7.0 -> 9.0.0") && output.contains("warning: the alert rules"), "{output}");
 
     workstation.assert_run(
         "touch dmz.upgrade-fails; bundles/rollout --package new.deb",
@@ -174,7 +174,7 @@ agents:
     fs::write(workstation.0.path().join("topology.yaml"), topology).unwrap();
 
     workstation.assert_run(
-        "rm -r bundles; packetboat bundle create; printf 'version: 0.6.0\\npackage: 9.0.0\\n' | tee hub.check >site.check; \
+        "rm -r bundles; packetboat bundle create; printf 'version: 0.7.0\\npackage: 9.0.0\\n' | tee hub.check >site.check; \
          bundles/rollout --package new.deb",
         true,
         "upgrade:site upgrade:hub install:site install:hub",

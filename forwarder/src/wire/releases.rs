@@ -9,9 +9,9 @@ pub const CAPABILITIES_HEADER: &str = "packetboat-knows";
 pub const CAPABILITIES: &str = "refused-receipt,remote-write,series,marks";
 
 /// The remedy for a peer that runs an unsupported release.
-pub const UPGRADE_REMEDY: &str = "upgrade it to 0.6.0 first, and then to this release";
+pub const UPGRADE_REMEDY: &str = "upgrade it to 0.7.0 first, and then to this release";
 /// The major and minor version of the oldest supported release.
-const OLDEST_SUPPORTED: (u32, u32) = (0, 6);
+const OLDEST_SUPPORTED: (u32, u32) = (0, 7);
 
 /// Whether a peer's `version`, such as `0.7.0`, is too old for this release. An unreadable version is not.
 pub fn is_unsupported_release(version: &str) -> bool {
@@ -33,7 +33,7 @@ mod tests {
     #[test]
     fn versions_are_compared_by_their_numbers() {
         assert!(is_unsupported_release("0.0.9"));
-        for version in ["0.6.0", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION"), "", "next"] {
+        for version in ["0.7.0", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION"), "", "next"] {
             assert!(!is_unsupported_release(version), "{version}");
         }
     }

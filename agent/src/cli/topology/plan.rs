@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use ::topology::Topology;
-use ::topology::plan::{PlannedChange, describe_new_defaults, plan_changes};
+use ::topology::plan::{PlannedChange, plan_changes};
 use clap::Args;
 use forwarder::Clock;
 
@@ -64,14 +64,6 @@ pub(super) fn run(arguments: &TopologyPlanArguments) -> Result<(), CliError> {
             };
         }
         writeln!(out, "{effect:7}  {node:width$}  {description}{impact}")?;
-    }
-
-    let new_defaults = describe_new_defaults(&new_mesh);
-    if !new_defaults.is_empty() {
-        writeln!(out, "\nNew defaults for nodes that are upgraded from 0.6.0 or earlier:")?;
-    }
-    for description in new_defaults {
-        writeln!(out, "  {description}")?;
     }
     Ok(())
 }

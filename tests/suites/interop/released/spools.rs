@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use tests::deployment::node::wait_for_empty_backlog;
-use tests::packetboat::{lossy_text, run_packetboat};
+use tests::packetboat::run_packetboat;
 use tests::wait::{ok_if, poll_until};
 
 use super::mesh::{LIMIT, MixedVersionMesh};
@@ -53,7 +53,11 @@ fn a_released_spool_opens_whole_and_delivers_everything_once() {
 /// The agent was killed while its link `down` was paused, and just after `held` had written to Graphite.
 #[test]
 fn the_state_files_of_a_release_keep_their_meaning() {
-    let mesh = unpack("893710c4");
+    at_once(["893710c4", "e9839893"].map(|commit| (commit.to_owned(), commit)), check_state_files);
+}
+
+fn check_state_files(commit: &str) {
+    let mesh = unpack(commit);
     for file in mesh.deployment.path("state").read_dir().unwrap() {
         let file = file.unwrap();
         std::fs::rename(file.path(), mesh.deployment.path("edge").join(file.file_name())).unwrap();
@@ -73,19 +77,15 @@ fn the_state_files_of_a_release_keep_their_meaning() {
 
 #[test]
 #[cfg_attr(without = "released", ignore)]
-fn the_previous_release_leaves_a_migrated_spool_alone() {
-    let mesh = unpack("893710c4");
-    let mut edge = mesh.start("edge", &Version::today(), &topology(&mesh));
+fn the_previous_release_delivers_the_backlog_after_a_rollback() {
+    let mesh = unpack("e9839893");
+    let topology = topology(&mesh);
+    let mut edge = mesh.start("edge", &Version::today(), &topology.replace(&mesh.sink.address().to_string(), "127.0.0.1:1"));
     assert!(edge.terminate(LIMIT).success());
-    let file = std::fs::read(mesh.dir("edge/spool.db")).unwrap();
 
-    let output = Command::new(Version::previous().binary)
-        .args(["agent", "edge", "-t", &mesh.dir("edge.yaml")])
-        .output()
-        .unwrap();
+    let _edge = mesh.start("edge", &Version::previous(), &topology);
 
-    assert!(lossy_text(&output.stderr).contains("newer"), "{output:?}");
-    assert!(std::fs::read(mesh.dir("edge/spool.db")).unwrap() == file);
+    arrive_once(&mesh, &["far", "waiting"]);
 }
 
 #[test]

@@ -77,6 +77,8 @@ pub enum NetworkFailure {
 pub enum BrokerErrorKind {
     /// The user lacks a permission on Artemis.
     NoPermission,
+    /// The user lacks a permission on ActiveMQ Classic.
+    NotAuthorized,
     /// The RabbitMQ queue exists with different arguments.
     QueueArgumentsMismatch,
     /// The user lacks a permission on RabbitMQ.
@@ -87,6 +89,14 @@ pub enum BrokerErrorKind {
     NodeDown,
     /// The RabbitMQ virtual host does not exist, or the user has no permissions on it.
     VhostUnavailable,
+}
+
+impl LinkErrorKind {
+    /// Whether a broker does not let the user send to a queue, or read it.
+    pub fn is_missing_permission(self) -> bool {
+        use BrokerErrorKind::{AccessRefused, NoPermission, NotAuthorized};
+        matches!(self, Self::Broker(AccessRefused | NoPermission | NotAuthorized))
+    }
 }
 
 impl LinkErrorCause {

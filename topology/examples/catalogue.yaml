@@ -43,8 +43,8 @@ brokers:
     # RabbitMQ's management API, used to show queues and alarms on the /mesh page:
     #management: { urls: [http://mq.example.invalid:15672], login: watcher, passcode_file: /etc/packetboat/watcher.passcode }
 
-    # If the queue's consumers are in this file, agents keep each metric until one has acknowledged it, and fall back to
-    # the broker's receipts if the replies fail. `end-to-end` never falls back, and `broker` never asks for replies. See
+    # Once a consumer in this file has replied, agents send to a private queue, and keep each metric until it is
+    # acknowledged. Before that, the broker's receipt counts, except with `end-to-end`. `broker` never asks for replies. See
     # /usr/share/doc/packetboat/docs/reference/brokers.md for the broker permissions.
     #acks: end-to-end
 

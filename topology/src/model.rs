@@ -39,7 +39,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use acks::{BrokerAckMode, reply_queue_name};
+pub use acks::{BrokerAckMode, private_queue_name, reply_queue_name};
 pub use aggregate::{
     Aggregate, AggregateFunction, AggregateOutput, DEFAULT_AGGREGATE_MEMORY_BYTES, ResultTimestamp,
     aggregation_delay, default_aggregate_wait, is_cumulative_series_name, longest_waits,
@@ -383,6 +383,8 @@ pub struct CollectLink {
     pub upstream: StompUpstream,
     /// The queue to fetch. The metrics go into the queue of the same name here.
     pub queue: String,
+    /// The private queue that it also fetches, if agents can send there in place of `queue`.
+    pub private_queue: Option<String>,
     /// The rate limit and ordering.
     pub pacing: LinkPacing,
 }
@@ -579,6 +581,8 @@ pub struct Consumer {
     pub broker: StompUpstream,
     /// The queue that it fetches.
     pub queue: String,
+    /// The private queue that it also fetches, if agents can send there in place of `queue`.
+    pub private_queue: Option<String>,
     /// The database that it writes to.
     pub database: DatabaseUpstream,
     /// Retention of the metrics that no agent can replay for it. `None`: it keeps no copies.

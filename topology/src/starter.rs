@@ -304,11 +304,6 @@ agents:
 
     fn render_forward(&self, local_host: StarterTopologyHost<'_>) -> String {
         match self.next_hop.protocol {
-            NextHopProtocol::Stomp if self.broker_options.is_external => {
-                format!(
-                    "      to: {BROKER_NAME}\n      encoding: plain # remove this once no other program reads the queue\n"
-                )
-            }
             NextHopProtocol::Stomp => format!("      to: {BROKER_NAME}\n"),
             NextHopProtocol::Graphite | NextHopProtocol::Prometheus => format!(
                 "      name: {} # identifies the backlog, which survives an address change\n      to: {}\n{}",

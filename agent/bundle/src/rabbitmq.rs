@@ -266,8 +266,8 @@ consumers:
         assert_eq!(
             permissions("/queue/q", "acks: end-to-end"),
             [
-                r"eu ^(q)$ ^(amq\.default)$ ^(q)$",
-                r"us ^(packetboat\.acks\.acme\.us|q)$ ^(amq\.default|q)$ ^(packetboat\.acks\.acme\.us)$",
+                r"eu ^(packetboat\.acks\.data\.acme\.q|q)$ ^(amq\.default)$ ^(packetboat\.acks\.data\.acme\.q|q)$",
+                r"us ^(packetboat\.acks\.acme\.us|packetboat\.acks\.data\.acme\.q|q)$ ^(amq\.default|packetboat\.acks\.data\.acme\.q|q)$ ^(packetboat\.acks\.acme\.us)$",
             ]
         );
         assert_eq!(

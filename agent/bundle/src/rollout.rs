@@ -4,8 +4,8 @@
 //! metrics. The brokers therefore come first, and every node follows the agents that it connects to and the readers of
 //! the brokers that it sends to.
 //!
-//! A package upgrade follows the metrics instead, whichever side opens the connection: a new reader can ask an old sender
-//! for more than it does safely.
+//! A package upgrade goes against the flow of the metrics, whichever side opens the connection: a new agent uses the
+//! private queue only if its readers do. The brokers get their bundles before that, because they grant this queue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -58,13 +58,13 @@ fn upgrade_stages(mesh: &Mesh) -> Vec<Vec<&str>> {
     let mut pairs = Vec::new();
     for agent in &mesh.agents {
         let sender = agent.name.as_str();
-        pairs.extend(readers_of(sender).map(|reader| (sender, reader)));
+        pairs.extend(readers_of(sender).map(|reader| (reader, sender)));
 
         for next_hop in agent.forward.iter().flat_map(|link| &link.to) {
             if is_broker(next_hop) {
-                pairs.extend(readers_of(next_hop).map(|reader| (sender, reader)));
+                pairs.extend(readers_of(next_hop).map(|reader| (reader, sender)));
             } else {
-                pairs.push((sender, next_hop.as_str()));
+                pairs.push((next_hop.as_str(), sender));
             }
         }
     }
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bundles_go_to_servers_and_readers_first_and_upgrades_to_senders() {
+    fn bundles_go_to_servers_and_readers_first_and_upgrades_against_the_flow() {
         let mesh = Topology::parse(
             "mesh: m
 x-hub: &hub { open: true, listen: { stomp: 0.0.0.0:61613 } }
@@ -279,16 +279,16 @@ consumers:
         .unwrap();
 
         assert_eq!(node_stages(&mesh), [&["dmz", "c1", "c2"][..], &["hub"], &["site"]]);
-        assert_eq!(upgrade_stages(&mesh), [&["site", "dmz"][..], &["hub"], &["c1", "c2"]]);
+        assert_eq!(upgrade_stages(&mesh), [&["c1", "c2"][..], &["hub"], &["site", "dmz"]]);
     }
 
     #[test]
-    fn a_reader_is_upgraded_after_senders_that_wait_for_each_other() {
+    fn a_sender_is_upgraded_after_readers_that_wait_for_each_other() {
         let mesh = Topology::parse(
             "mesh: m
 brokers: { mq: { urls: [stomp://mq] } }
 agents:
-  archive: { host: archive, collect: mq }
+  site: { host: site, forward: mq }
   a1: { host: db1, forward: mq }
   a2: { host: db2, forward: mq }
 consumers:
@@ -297,6 +297,6 @@ consumers:
         )
         .unwrap();
 
-        assert_eq!(upgrade_stages(&mesh), [&["a1", "a2", "c1", "c2"][..], &["archive"]]);
+        assert_eq!(upgrade_stages(&mesh), [&["a1", "a2", "c1", "c2"][..], &["site"]]);
     }
 }

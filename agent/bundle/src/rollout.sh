@@ -95,7 +95,7 @@ ask_host() {
     if waits_for_server && ! contains "$options" --ignore-connection-errors; then
         is_excused=true
         options="$options --ignore-connection-errors"
-        hidden_lines="$hidden_lines|(FAULT|down) +(upstream|reply queue|senders) |warning: .*(faults above|could not be tested)"
+        hidden_lines="$hidden_lines|(FAULT|down) +(upstream|reply queue|data queue|senders) |warning: .*(faults above|could not be tested)"
     fi
 
     plan='up to date'
@@ -162,6 +162,10 @@ check_hosts() {
 
     [ -z "$refusing_hosts" ] ||
         fail "nothing was changed, because the check failed on$refusing_hosts. Fix the cause and run it again, or add --skip HOST"
+    if [ -s "$work/upgrades" ] && echo "$changed_logins" | grep -q '[^ ]'; then
+        fail "nothing was changed, because nodes whose passcode changes could not be verified after their upgrade." \
+            "Run the rollout without --package first"
+    fi
     # Without upgrades, the pending bundles may be the repair.
     if [ -s "$work/unhealthy" ] && { [ -s "$work/upgrades" ] || [ -z "$pending_archives" ]; } &&
         ! contains "$node_options" --ignore-connection-errors; then
@@ -171,8 +175,15 @@ check_hosts() {
     fi
 }
 
-# Senders go first, because a new consumer can ask an old site for more than it does safely.
+# An upgraded site keeps its end-to-end acknowledgements only if the broker grants the private queue, and the consumers
+# read it. The brokers therefore go first, and the sites last.
 upgrade_hosts() {
+    if [ -s "$work/upgrades" ]; then
+        grep '^[0-9]* broker ' "$work/changed" >"$work/steps" || true
+        install_steps
+        sed -i '/^[0-9]* broker /d' "$work/changed"
+    fi
+
     for host in $upgrade_order; do
         grep -F " nodes $host " "$work/upgrades" || true
     done >"$work/steps"
@@ -190,6 +201,10 @@ stop_after_failures() {
 # New hosts come first within a stage, because their readers report them as stalled until they have started.
 install_bundles() {
     sort -s -k 1,1n "$work/new" "$work/changed" >"$work/steps"
+    install_steps
+}
+
+install_steps() {
     previous_stage=''
     while read -r stage kind host servers archives <&3; do
         # Prometheus must watch the hosts that have succeeded.

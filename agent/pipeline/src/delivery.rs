@@ -30,9 +30,10 @@ pub(crate) mod reader;
 pub(crate) mod replay;
 pub(crate) mod watermark;
 
+pub use self::acks::link::EndToEndAckLink;
+pub use self::acks::private_queues::PrivateQueueStore;
 pub use self::acks::receiver::AckReplyHandler;
-pub use self::acks::reply::{AckReply, reply_queue_remedy, subscribe_to_replies};
-pub use self::acks::source::EndToEndAckLink;
+pub use self::acks::reply::{AckReply, private_queue_remedy, reply_queue_remedy, subscribe_to_replies};
 pub use self::acks::{AckTracker, AcksView, ReplyQueueDirection, ReplyQueueRejection};
 use self::carbon_cache::CarbonCacheTracker;
 pub use self::carbon_cache::relays::{RELAY_DROP_COUNTERS, RelayDropCounter};

@@ -6,6 +6,7 @@ pub(crate) mod collect;
 pub(crate) mod consume;
 mod consumer_self_metrics;
 pub(crate) mod failover;
+mod private_queue;
 mod sender_policy;
 mod sequences;
 pub(crate) mod subscriber;

@@ -568,7 +568,7 @@ impl Spool {
                 .iter_mut()
                 .filter(|delivery| delivery.state == Unacknowledged)
             {
-                transaction.requeue_sent_batch(delivery.link, Unacknowledged, delivery.batch)?;
+                transaction.requeue_sent_batch(delivery.link, delivery.batch)?;
                 delivery.state = Queued;
             }
             Ok(())

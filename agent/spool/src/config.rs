@@ -149,3 +149,10 @@ pub struct SpoolLinkConfig {
     /// Whether it retains each batch until a reader of that queue acknowledges it.
     pub awaits_acks: bool,
 }
+
+impl SpoolLinkConfig {
+    /// The `broker_queue`, if the link awaits acknowledgements from its readers.
+    pub fn acknowledged_queue(&self) -> Option<&str> {
+        self.broker_queue.as_deref().filter(|_| self.awaits_acks)
+    }
+}

@@ -36,9 +36,9 @@ use crate::retention::SharedEndToEndAckState;
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::losses::InputLoss;
 use crate::{
-    AckFindings, CommitError, DeliveryOutcome, DropReason, LinkMode, LinkSet, Outage, ReaderAckReport,
-    SharedCommitResult, Spool, SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError,
-    SpoolReport, UnackedSummary,
+    CommitError, DeliveryOutcome, DropReason, LinkMode, LinkSet, Outage, ReaderAckReport, SharedCommitResult,
+    Spool, SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError, SpoolReport,
+    UnackedSummary,
 };
 
 pub use crate::handle::thread::SpoolThread;
@@ -501,6 +501,11 @@ impl SpoolHandle {
         self.shared_ack_state.lock().runs.insert(run);
     }
 
+    /// Stops accepting the replies that name only `run`.
+    pub fn forget_link_run(&self, run: Epoch) {
+        self.shared_ack_state.lock().runs.remove(&run);
+    }
+
     /// Whether `run` is a current or recent run of one of this spool's links.
     pub fn is_own_run(&self, run: Epoch) -> bool {
         self.shared_ack_state.lock().runs.contains(&run)
@@ -515,16 +520,9 @@ impl SpoolHandle {
             .has_silent_reader = has_silent_reader;
     }
 
-    /// Records the `mode` of `link`, and whether another program may be sharing its queue.
-    pub fn set_link_mode(&self, link: LinkIndex, mode: LinkMode, suspects_sharing: bool) {
-        let condition = &mut self.links.leases[link].unacked_summary.lock().condition;
-        condition.mode = mode;
-        condition.suspects_sharing = suspects_sharing;
-    }
-
-    /// Returns the acknowledgements, resends and gaps of `link` since the previous call.
-    pub fn take_ack_findings(&self, link: LinkIndex) -> AckFindings {
-        std::mem::take(&mut self.links.leases[link].unacked_summary.lock().findings)
+    /// Records the `mode` of `link`.
+    pub fn set_link_mode(&self, link: LinkIndex, mode: LinkMode) {
+        self.links.leases[link].unacked_summary.lock().condition.mode = mode;
     }
 
     /// Records whether the database of `link` stores each batch before confirming it, so that none needs to be held.

@@ -141,7 +141,7 @@ pub use replay::request::ReplaySelection;
 pub use report::{SpoolLinkReport, SpoolReport};
 use retention::EndToEndAckTracker;
 pub use retention::ResendStats;
-pub use retention::ledger::{AckFindings, ReaderAckReport};
+pub use retention::ledger::ReaderAckReport;
 pub use retention::mode::LinkMode;
 use salvage::SalvageJob;
 pub use seal::SealedBatch;
@@ -273,8 +273,6 @@ pub enum DeliveryOutcome {
     Delivered,
     /// A broker confirmed the batch in this message and lane. The spool keeps it until a reader acknowledges it.
     Retained(SendSeq, Lane),
-    /// Like `Retained`, but the batch counts as delivered. The spool holds it, and resends it if the readers miss it.
-    Provisional(SendSeq, Lane),
     /// The next hop rejected the batch. The spool keeps it with this reason.
     SetAside(String),
     /// The next hop accepted the batch except for some lines, which the spool keeps with the reason.
@@ -325,6 +323,9 @@ impl Spool {
 
         if was_wal_corrupt {
             spool.record_wal_corruption(now);
+        }
+        if let Err(error) = spool.migrate_provisional_batches() {
+            tracing::debug!(%error, "cannot migrate the provisional batches; the next start tries again");
         }
         spool.refresh_usage();
         spool.preallocate_wal();

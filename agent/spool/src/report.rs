@@ -146,9 +146,6 @@ pub struct SpoolLinkReport {
     pub unacknowledged_since_ms: Option<WallTime>,
     /// Further unacknowledged metrics, which overflow has evicted. The broker has the only copy.
     pub evicted_lines: i64,
-    /// Whether the readers are replying, and may yet turn out to have missed some batches of a fallback.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_verifying_fallback: bool,
     /// The metrics that were sent again because the broker had lost them.
     pub resent: ResendStats,
     /// Backlog batches in retry backoff, because the running agent suspects that the next hop rejects them.
@@ -283,12 +280,6 @@ impl SpoolReport {
             && self.unacknowledged_lines() == 0
             && self.open_bucket_points <= 0
             && !is_replaying
-            && !self.is_verifying_fallback()
-    }
-
-    /// Whether a link may still have to resend what it has sent during a fallback.
-    pub fn is_verifying_fallback(&self) -> bool {
-        self.links.iter().any(|link| link.is_verifying_fallback)
     }
 
     /// When the oldest queued line was accepted, or a replay was requested.
@@ -488,8 +479,6 @@ impl Spool {
             report.waiting_since_ms = earliest(report.waiting_since_ms, report.unacknowledged_since_ms);
         }
 
-        let mode = link.leases.unacked_summary.lock().condition.mode;
-        report.is_verifying_fallback = mode.has_replies() && self.has_provisional_batches(link.id)?;
         report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
 
         if report.set_aside.batches > 0 {

@@ -6,10 +6,6 @@
 //!    '----------lost--------------'        '--overflow--> tombstone --> acknowledged, or listed as lost
 //! ```
 //!
-//! In a fallback (`mode`), the receipt counts as delivery, and the batch is held at once. It is *provisional* while it
-//! still names its message, and is resent like an unacknowledged batch if the readers turn out to have missed it. If it
-//! is evicted first, the link's watermarks list its message for the readers to verify.
-//!
 //! An unacknowledged batch is undelivered data, and only overflow evicts it (`space/overflow.rs`). The file is the
 //! source of truth. A bounded in-memory index of its messages (`ledger`) decides what the acknowledgements mean, and
 //! its decisions are written with the next commit. After a crash, the readers simply repeat their acknowledgements.
@@ -21,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::wire::SendSeq;
 use forwarder::{Epoch, WallTime};
 use parking_lot::Mutex;
 use rusqlite::Connection;
@@ -32,7 +27,7 @@ use self::ledger::{AckWaitOutcome, EndToEndAckDecision, LinkCondition, ReaderAck
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{evicted, links, losses, runs};
-use crate::{DeletedUnackedMetrics, SeqRangeSet, Spool, SpoolError, SpoolLink};
+use crate::{DeletedUnackedMetrics, Spool, SpoolError, SpoolLink};
 
 /// The minimum interval between log lines about resends and evictions.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -97,8 +92,6 @@ pub struct ResendStats {
 #[derive(Debug, Default)]
 pub(crate) struct UnackedBatchChanges {
     pub(crate) added: Vec<(LinkRowId, UnacknowledgedBatch)>,
-    /// The messages whose provisional batches are gone.
-    pub(crate) abandoned: Vec<(LinkRowId, SendSeq)>,
     /// The batches that are queued again, whether for a resend or by a command.
     pub(crate) requeued: BTreeMap<LinkRowId, Vec<BatchRowId>>,
     pub(crate) resent: Vec<ResentBatch>,
@@ -150,24 +143,6 @@ impl EndToEndAckTracker {
         self.ledgers.get(&link)?.oldest_confirmation()
     }
 
-    /// The messages of the provisional batches of `link`.
-    pub(crate) fn provisional_seqs(&self, link: LinkRowId) -> SeqRangeSet {
-        self.ledgers
-            .get(&link)
-            .map(|ledger| ledger.provisional_seqs().clone())
-            .unwrap_or_default()
-    }
-
-    /// A lower bound on the provisional batches of `link`. `None` if it has none.
-    pub(crate) fn first_provisional_batch(&self, link: LinkRowId) -> Option<BatchRowId> {
-        let undecided = self.ledgers.get(&link)?.first_provisional_batch();
-        let uncommitted = self.pending_decisions.iter().filter(|(id, _)| *id == link);
-        uncommitted
-            .map(|(_, decision)| *decision.rows.start())
-            .chain(undecided)
-            .min()
-    }
-
     /// The decisions for the next transaction.
     pub(crate) fn peek_pending_decisions(&self) -> Vec<(LinkRowId, EndToEndAckDecision)> {
         let mut decisions = Vec::new();
@@ -198,9 +173,6 @@ impl EndToEndAckTracker {
         self.pending_decisions.drain(..changes.decision_count);
         for (link, batch) in &changes.added {
             self.ledgers.entry(*link).or_default().add(batch);
-        }
-        for (link, send_seq) in changes.abandoned {
-            self.ledgers.entry(link).or_default().forget(send_seq);
         }
 
         for link in links {
@@ -243,12 +215,12 @@ impl Spool {
             let index = SpoolLink::index_of(&self.links, id);
             let decisions = match index {
                 Some(index) if self.config.links[index].awaits_acks => {
-                    apply_ack_report_to_link(ledger, &report, &self.links[index], now)
+                    apply_ack_report_to_link(ledger, &report, &self.links[index])
                 }
                 // The link was removed, or no longer uses end-to-end acknowledgements.
                 _ => {
                     let mut decisions =
-                        ledger.take_acked_and_lost(&report, LinkCondition::default(), Instant::now(), now);
+                        ledger.take_acked_and_lost(&report, LinkCondition::default(), Instant::now());
                     let is_still_waiting = index.is_none() && is_in_removal_grace_period;
                     if !is_still_waiting {
                         decisions.extend(ledger.resolve_all_as(AckWaitOutcome::Unawaited));
@@ -264,6 +236,16 @@ impl Spool {
 
         self.log_resends_and_evictions()?;
         self.publish_overflow_state(now)
+    }
+
+    /// Migrates the held batches that 0.7.0 has left with their send sequence numbers. The watermarks of their link then
+    /// list those messages for the readers to verify.
+    pub(crate) fn migrate_provisional_batches(&mut self) -> Result<(), SpoolError> {
+        let messages = unacknowledged::find_provisional_messages(&self.db)?;
+        if messages.is_empty() {
+            return Ok(());
+        }
+        self.transact(|transaction| transaction.hand_over_to_readers(&messages))
     }
 
     fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {
@@ -350,20 +332,18 @@ fn apply_ack_report_to_link(
     ledger: &mut UnackedLedger,
     report: &ReaderAckReport,
     link: &SpoolLink,
-    now: WallTime,
 ) -> Vec<EndToEndAckDecision> {
     let condition = link.leases.unacked_summary.lock().condition;
-    let decisions = ledger.take_acked_and_lost(report, condition, Instant::now(), now);
+    let decisions = ledger.take_acked_and_lost(report, condition, Instant::now());
 
     let mut summary = link.leases.unacked_summary.lock();
-    summary.findings.merge(ledger.take_findings());
     summary.oldest = ledger.oldest_per_run();
     summary.lanes = ledger.lanes();
 
     decisions
 }
 
-/// Up to `limit` unacknowledged batches, provisional batches and tombstones of `link`, starting at batch `from`.
+/// Up to `limit` unacknowledged batches and tombstones of `link`, starting at batch `from`.
 fn read_unacked_batches(
     db: &Connection,
     link: LinkRowId,
@@ -372,7 +352,6 @@ fn read_unacked_batches(
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
     let rows = from..=BatchRowId::MAX;
     let mut batches = unacknowledged::find(db, link, &rows, limit)?;
-    batches.extend(unacknowledged::find_provisional(db, link, &rows, limit)?);
     batches.extend(evicted::find_tombstones(db, link, &rows, limit)?);
 
     batches.sort_by_key(|batch| batch.id);

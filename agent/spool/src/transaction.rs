@@ -554,10 +554,6 @@ impl<'a> SpoolTransaction<'a> {
         state: BatchDeliveryState,
         id: BatchRowId,
     ) -> Result<Option<SameEpochDeliveries>, rusqlite::Error> {
-        if state == Held {
-            self.hand_over_if_provisional(link, id)?;
-        }
-
         let delivery = self.find_delivery(link, state, id)?;
         if let Some(SameEpochDeliveries { origin, amount, .. }) = &delivery {
             self.tallies.add(

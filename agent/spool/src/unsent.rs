@@ -12,7 +12,7 @@ use crate::seq_range_set::SeqRangeSet;
 use crate::tables::links;
 use crate::tables::seen::{self, SeqSetName};
 use crate::tables::tally::{self, LinkTallyTotals, TallyAccount};
-use crate::tables::{deliveries, evicted, unacknowledged};
+use crate::tables::{deliveries, evicted};
 use crate::{Spool, SpoolError};
 
 /// Maximum batches read per slice, which takes a few milliseconds.
@@ -240,44 +240,6 @@ impl Spool {
             return Ok(());
         }
         self.transact(|transaction| transaction.forget_confirmed_send_seqs(queue))
-    }
-
-    /// The latest messages of the provisional batches of `backlog`.
-    pub fn provisional_send_seqs(&self, backlog: &str) -> Result<SeqRangeSet, SpoolError> {
-        let Some(link) = links::find_id_by_name(&self.db, backlog)? else {
-            return Ok(SeqRangeSet::default());
-        };
-
-        let send_seqs = self.in_memory.ack_tracker.provisional_seqs(link);
-        let runs: Vec<_> = send_seqs
-            .lowest_per_epoch()
-            .take(MAX_WATERMARK_RUNS)
-            .map(|(run, _)| run)
-            .collect();
-        Ok(send_seqs
-            .filter_epochs(|run| runs.contains(&run))
-            .highest_ranges_per_epoch(MAX_WATERMARK_RANGES / runs.len().max(1)))
-    }
-
-    /// Whether `link` has provisional batches. A batch counts until the decision about it is committed.
-    pub(crate) fn has_provisional_batches(&self, link: LinkRowId) -> Result<bool, rusqlite::Error> {
-        let Some(first) = self.in_memory.ack_tracker.first_provisional_batch(link) else {
-            return Ok(false);
-        };
-        let batches = unacknowledged::find_provisional(&self.db, link, &(first..=BatchRowId::MAX), 1)?;
-        Ok(!batches.is_empty())
-    }
-
-    /// When the provisional batches of `backlog` were accepted.
-    pub fn provisional_accept_times(&self, backlog: &str) -> Result<BacklogAcceptTimes, SpoolError> {
-        let mut accept_times = BacklogAcceptTimes::default();
-        if let Some(link) = links::find_id_by_name(&self.db, backlog)?
-            && let Some(first) = self.in_memory.ack_tracker.first_provisional_batch(link)
-        {
-            let rows = first..=BatchRowId::MAX;
-            accept_times.unknown_site = unacknowledged::provisional_accept_times(&self.db, link, &rows)?;
-        }
-        Ok(accept_times)
     }
 
     /// The latest runs of `sender` from which messages have been processed here.

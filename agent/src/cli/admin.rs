@@ -327,9 +327,6 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         }
 
         let remaining = match unsent {
-            0 if unacknowledged == 0 && status.spool.is_verifying_fallback() => {
-                "the messages of a fallback waiting for a consumer's acknowledgement".to_owned()
-            }
             0 if unacknowledged == 0 && open_points == 0 => "a replay left to finish".to_owned(),
             0 if unacknowledged == 0 => format!(
                 "{} waiting for the `every` and `wait` of an aggregate",

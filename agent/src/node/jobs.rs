@@ -20,7 +20,7 @@ use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolR
 use status::monitor::MonitoredLink;
 use status::next_hop::NextHopDetails;
 use tokio::time::{sleep, timeout};
-use topology::model::{DatabaseUpstream, Link, reply_queue_name};
+use topology::model::{DatabaseUpstream, Link, private_queue_name, reply_queue_name};
 
 use self::polls::SharedPollerResources;
 use crate::node::admin::run_unless_paused;
@@ -324,11 +324,14 @@ impl NodeJobRunner {
         for (name, destination) in backlogs {
             let link_index = context.link_index(name);
             let watch = self.get_or_create_watch(name, context);
-            let acks = if setup.mesh.end_to_end_backlogs.contains_key(name) {
+            let config = &setup.spool.links[link_index];
+            let acks = if let Some(broker_queue) = config.acknowledged_queue() {
                 Some(EndToEndAckLink {
                     acks: node.delivery.acks.clone(),
                     name: name.clone(),
                     broker: link.to.concat(),
+                    broker_queue: broker_queue.to_owned(),
+                    private_queue: private_queue_name(&setup.node.mesh, destination),
                     settings: link.clone(),
                     spool: node.spool.clone(),
                     link_index,
@@ -353,15 +356,16 @@ impl NodeJobRunner {
                 sender_status: node.peers.sender_status_feed(),
                 watermarks: node.delivery.watermarks.subscribe(name),
                 acks,
+                generate_run: self.environment.generate_epoch,
                 watch,
                 network: Arc::clone(&self.environment.graphite),
                 contact_observer: node.delivery.replays.observe_link(name, &node.clock),
             };
 
-            let NodeEnvironment { stomp, generate_epoch, .. } = self.environment.clone();
+            let stomp = Arc::clone(&self.environment.stomp);
             let desired_state = node.admin_state.subscribe();
             tasks.spawn_fallible(format!("link {name}"), |stop| async move {
-                let run_sender = |stop| async { sender.run(stomp.clone(), generate_epoch()?, stop).await };
+                let run_sender = |stop| sender.run(stomp.clone(), stop);
                 run_unless_paused(run_sender, &sender.watch, desired_state, stop).await
             });
         }

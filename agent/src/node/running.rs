@@ -140,6 +140,7 @@ impl RunningNode {
         let dir = self.setup.spool.dir.clone();
 
         // The first replies that the jobs send and receive depend on this state.
+        acks.private_queues.load(&dir).await;
         let saved_watermarks = WatermarkFile::load(&dir).await;
         watermarks.reconfigure(Arc::clone(&self.setup.watermark_plan));
         watermarks.restore(saved_watermarks.watermarks.clone(), clock.now());
@@ -240,6 +241,13 @@ impl RunningNode {
             .delivery
             .acks
             .reconfigure(&setup.mesh.end_to_end_backlogs, &setup.mesh.negotiating_brokers);
+        let acknowledged_queues: Vec<_> = setup.acknowledged_queues().collect();
+        context
+            .delivery
+            .acks
+            .private_queues
+            .retain(&acknowledged_queues)
+            .await;
         context.spool.set_draining(is_draining);
         context.intake.aggregator().lock().set_draining(is_draining);
         context.delivery.replays.reconfigure(setup.replay_plan.clone());

@@ -278,16 +278,19 @@ impl NodeSetup {
         }
     }
 
-    /// The backlogs that expect acknowledgements from a broker queue that `next` no longer sends to.
+    /// The broker queues whose readers acknowledge this node's messages.
+    pub(super) fn acknowledged_queues(&self) -> impl Iterator<Item = &str> {
+        self.spool.links.iter().filter_map(|link| link.acknowledged_queue())
+    }
+
+    /// The backlogs that expect acknowledgements from a broker queue for which `next` expects none.
     pub(super) fn backlogs_leaving_broker_queue(&self, next: &Self) -> Vec<&str> {
         let mut backlogs = Vec::new();
         for link in self.spool.links.iter().filter(|link| link.awaits_acks) {
-            let is_queue_in_use = next
-                .spool
-                .links
-                .iter()
-                .any(|next_link| next_link.broker_queue == link.broker_queue);
-            if !is_queue_in_use {
+            if !next
+                .acknowledged_queues()
+                .any(|queue| Some(queue) == link.acknowledged_queue())
+            {
                 backlogs.push(link.name.as_str());
             }
         }

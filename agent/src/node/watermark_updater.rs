@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use forwarder::Clock;
 use pipeline::delivery::{
-    AckTracker, ClockOffsets, NodeEgressRoute, OriginWatermarks, OutletNextHop, OutletUpdate, ReplayManager,
+    AckTracker, ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, ReplayManager,
     WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
 };
 use pipeline::peers::PeerTracker;
@@ -201,10 +201,6 @@ impl WatermarkUpdater {
             .input_watermarks(&outlet.queue, self.clock.now());
         self.replays.cap_watermarks(&outlet.name, &mut watermarks);
 
-        // A batch can move between the backlog and the provisional batches in either direction during the scan.
-        let mode = self.acks.mode(&outlet.name);
-        self.cap_at_provisional_batches(outlet, mode, &mut watermarks).await?;
-
         let mut scan = BacklogScan::default();
         if outlet.has_backlog {
             scan = match self.scan_backlog(&outlet.name).await? {
@@ -214,7 +210,6 @@ impl WatermarkUpdater {
             self.watermark_tracker
                 .cap_at_backlog(&mut watermarks, &scan.accept_times, self.clock.now());
         }
-        self.cap_at_provisional_batches(outlet, mode, &mut watermarks).await?;
 
         self.watermark_tracker.advance_sendable_watermarks(
             outlet,
@@ -229,14 +224,20 @@ impl WatermarkUpdater {
         }
 
         // Read the sent messages last, so that they include every batch that left the backlog before the scan.
-        let is_provisional = mode.is_some_and(|mode| !mode.has_replies());
-        let sent_messages = self.read_messages_to_verify(outlet, is_provisional).await?;
+        let sent_messages = self.read_messages_to_verify(outlet).await?;
+        let acknowledged = match &sent_messages {
+            Some((send_seqs, _)) => self.acks.named_queue_acks(&outlet.name, send_seqs),
+            None => SeqRangeSet::default(),
+        };
 
-        let accepts_replay_requests = mode.is_some_and(|mode| mode != LinkMode::Denied);
+        let accepts_replay_requests = self
+            .acks
+            .mode(&outlet.name)
+            .is_some_and(|mode| mode != LinkMode::Denied);
         let update = OutletUpdate {
             watermarks,
             sent_messages,
-            is_provisional,
+            acknowledged,
             is_drained: self.is_drained,
             outlooks: self.monitor.outlooks(outlet),
             replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.name)),
@@ -246,31 +247,10 @@ impl WatermarkUpdater {
         Ok(())
     }
 
-    /// Keeps `watermarks` from passing the batches of a fallback while the replies may yet show them to be missing.
-    async fn cap_at_provisional_batches(
-        &self,
-        outlet: &NodeEgressRoute,
-        mode: Option<LinkMode>,
-        watermarks: &mut OriginWatermarks,
-    ) -> Result<(), SpoolReadError> {
-        if !mode.is_some_and(LinkMode::has_replies) {
-            return Ok(());
-        }
-
-        let backlog = outlet.name.clone();
-        let accept_times = self
-            .read_spool(move |spool| spool.provisional_accept_times(&backlog))
-            .await?;
-        self.watermark_tracker
-            .cap_at_backlog(watermarks, &accept_times, self.clock.now());
-        Ok(())
-    }
-
     /// The messages that the readers must verify, and the number of lines that `outlet` has delivered.
     async fn read_messages_to_verify(
         &self,
         outlet: &NodeEgressRoute,
-        is_provisional: bool,
     ) -> Result<Option<(SeqRangeSet, u64)>, SpoolReadError> {
         // By now the readers have a watermark that lists the messages from before the acknowledgements began.
         if self.acks.are_watermarks_established(&outlet.name)
@@ -290,13 +270,7 @@ impl WatermarkUpdater {
         }
 
         let backlog = outlet.name.clone();
-        let read = move |spool: &mut Spool| {
-            let (mut send_seqs, lines) = spool.send_seqs_and_delivered_lines(&backlog, &queues)?;
-            if is_provisional {
-                send_seqs = send_seqs.union(&spool.provisional_send_seqs(&backlog)?);
-            }
-            Ok(Some((send_seqs, lines)))
-        };
+        let read = move |spool: &mut Spool| spool.send_seqs_and_delivered_lines(&backlog, &queues).map(Some);
         self.read_spool(read).await
     }
 

@@ -16,8 +16,8 @@ mod catch_up;
 mod deployment;
 mod failover;
 mod faults;
-mod negotiation;
 mod populations;
+mod queues;
 mod restarts;
 mod situations;
 

@@ -208,7 +208,7 @@ fn cause_and_remedy(loss: &LossEntry) -> (&str, &'static str) {
         Some(DropReason::SentAsText) => (
             "native histograms or very long labels, which text cannot carry",
             "add the readers of the queue to the topology, and remove `encoding` from the link; `packetboat status` \
-             shows whether it has fallen back to text",
+             shows whether it sends text",
         ),
         Some(DropReason::Unmerged) => (
             "left in a spool file that appeared after the start",

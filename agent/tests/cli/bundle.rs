@@ -143,29 +143,29 @@ fn the_rollout_installs_what_the_hosts_lack_in_order_and_stops_after_a_failed_st
 }
 
 #[test]
-fn an_upgrade_begins_at_the_sites_and_stops_at_the_first_unhealthy_host() {
+fn an_upgrade_begins_at_the_broker_and_stops_at_the_first_unhealthy_host() {
     let workstation = Workstation::new();
     let hosts = "printf 'version: 0.7.0\\npackage: 9.0.0\\n' | tee db.check >dmz.check; \
-                 printf 'version: none\\npackage: 9.0.0\\n' >us.check";
+                 printf 'version: none\\npackage: 9.0.0\\n' >us.check; echo 'would change the permissions' >mq.check";
 
     let output = workstation.assert_run(
         &format!("{hosts}; bundles/rollout --package new.deb"),
         true,
-        "upgrade:dmz upgrade:db install:db set-up:us install:dmz",
+        "install:mq upgrade:db upgrade:dmz install:db set-up:us install:dmz",
     );
     assert!(output.contains("0.7.0 -> 9.0.0") && output.contains("warning: the alert rules"), "{output}");
 
     workstation.assert_run(
-        "touch dmz.upgrade-fails; bundles/rollout --package new.deb",
+        "rm mq.check; touch db.upgrade-fails; bundles/rollout --package new.deb",
         false,
-        "upgrade:dmz",
+        "upgrade:db",
     );
     workstation.assert_run("echo 'unhealthy: down' >dmz.check; bundles/rollout --package new.deb", false, "");
     workstation.assert_run("rm db.check us.check; bundles/rollout --package new.deb", false, "");
 }
 
 #[test]
-fn an_upgrade_reaches_a_site_before_the_hub_that_collects_from_it() {
+fn an_upgrade_reaches_a_hub_before_the_site_that_it_collects_from() {
     let workstation = Workstation::new();
     let topology = "mesh: m
 agents:
@@ -177,7 +177,7 @@ agents:
         "rm -r bundles; packetboat bundle create; printf 'version: 0.7.0\\npackage: 9.0.0\\n' | tee hub.check >site.check; \
          bundles/rollout --package new.deb",
         true,
-        "upgrade:site upgrade:hub install:site install:hub",
+        "upgrade:hub upgrade:site install:site install:hub",
     );
 }
 

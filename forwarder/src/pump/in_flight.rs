@@ -26,9 +26,18 @@ pub(crate) enum PumpRole {
     /// The fresh lane, whose session is the link's state.
     #[default]
     Fresh,
+    /// A reader's subscription to a private queue. The link is up only while this session is too.
+    PrivateQueue,
     Backlog,
     /// The replays of a consumer's own copies.
     OwnCopies,
+}
+
+impl PumpRole {
+    /// Whether a failure of this role's session takes the link down.
+    pub(crate) fn is_essential(self) -> bool {
+        matches!(self, Self::Fresh | Self::PrivateQueue)
+    }
 }
 
 const ROLE_COUNT: usize = PumpRole::OwnCopies as usize + 1;

@@ -153,8 +153,12 @@ struct LinkWatchData {
     since: SteadyTime,
     /// Whether any session has been established, so that the next one is a reconnect.
     has_connected_before: bool,
-    /// Whether the fresh lane has a session.
+    /// Whether the essential sessions are established.
     has_session: bool,
+    /// The essential roles whose session has failed, and is not established again yet.
+    failed_roles: Vec<PumpRole>,
+    /// Whether the link has a session for a private queue too.
+    reads_private_queue: bool,
     /// When the next hop last confirmed a batch.
     confirmed_at: Option<SteadyTime>,
     /// Whether the link probes its next hop while it has nothing to send.
@@ -193,6 +197,13 @@ impl LinkWatch {
     /// Returns a handle to the same link for its backlog connection.
     pub fn for_backlog(&self) -> Self {
         Self { inner: Arc::clone(&self.inner), role: PumpRole::Backlog }
+    }
+
+    /// Returns a handle to the same link for its subscription to a private queue.
+    #[must_use]
+    pub fn for_private_queue(&self) -> Self {
+        self.lock_data().reads_private_queue = true;
+        Self { inner: Arc::clone(&self.inner), role: PumpRole::PrivateQueue }
     }
 
     /// Like [`Self::for_backlog`], for the replays of a consumer's own copies, which run beside its backlog lane.
@@ -349,7 +360,11 @@ impl LinkWatch {
     pub(crate) fn on_connected(&self, rejects_all: bool) {
         let mut data = self.lock_data();
         data.disconnect_log.record_recovery(Instant::now());
-        if self.role != PumpRole::Fresh {
+        data.failed_roles.retain(|&role| role != self.role);
+
+        // The two sessions of a reader are renewed independently, for example while one of the queues is idle.
+        let is_renewal = data.has_session && data.reads_private_queue;
+        if !self.role.is_essential() || !data.failed_roles.is_empty() || is_renewal {
             return;
         }
 
@@ -382,9 +397,12 @@ impl LinkWatch {
 
         let mut data = self.lock_data();
         data.status.fault = Some(error.classify());
-        if self.role != PumpRole::Fresh {
+        if !self.role.is_essential() {
             self.on_backlog_connection_failure(&mut data, message, rejects_all);
             return;
+        }
+        if !data.failed_roles.contains(&self.role) {
+            data.failed_roles.push(self.role);
         }
 
         let is_first_attempt = !data.has_connected_before && data.status.last_error.is_none();
@@ -456,6 +474,7 @@ impl LinkWatch {
 
     /// Records that the link was stopped on request.
     pub(crate) fn on_stopped(&self) {
+        self.lock_data().failed_roles.retain(|&role| role != self.role);
         if self.role != PumpRole::Fresh {
             return;
         }
@@ -490,7 +509,7 @@ impl LinkWatch {
         let now = self.inner.clock.read();
         data.confirmed_at = Some(now.steady());
 
-        if self.role != PumpRole::Fresh {
+        if !self.role.is_essential() {
             if data.backlog_failures >= BACKLOG_FAILURES_TO_LOG {
                 tracing::info!("link {}: the backlog connection works again", self.name());
             }
@@ -585,7 +604,7 @@ impl LinkWatch {
     fn on_response(&self, data: &mut LinkWatchData) {
         self.in_flight_tracker().remove_probes();
         self.inner.in_flight.reset_silence();
-        let lane = if self.role == PumpRole::Fresh {
+        let lane = if self.role.is_essential() {
             Lane::Fresh
         } else {
             Lane::Backlog

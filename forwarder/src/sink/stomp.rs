@@ -54,8 +54,14 @@ const UNPACED_COLUMNAR_RAW_BYTES: usize = MAX_COLUMNAR_RAW_BYTES / 2;
 
 /// Decides what a session requests from the nodes that read its broker queue.
 pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
-    /// The request for the next message, or `None` if acknowledgements cannot be received.
+    /// The request for the next message with metrics, or `None` if its receipt settles it.
     fn ack_request(&self) -> Option<EndToEndAckRequest>;
+
+    /// The request for the next heartbeat, or `None` if replies cannot be received.
+    fn heartbeat_request(&self) -> Option<EndToEndAckRequest>;
+
+    /// Called if the session ends because its user may not send to the queue.
+    fn on_missing_permission(&self, error: &str);
 
     /// The lane of each heartbeat to send now. Called for each new watermark, and every [`HEARTBEAT_CHECK_INTERVAL`] in
     /// between.
@@ -447,6 +453,12 @@ impl StompSink {
     fn on_session_error(&mut self, error: UpstreamSessionError) {
         if matches!(error, UpstreamSessionError::Timeout(_)) {
             self.settings.window.reset();
+        }
+        if let Some(acks) = &self.settings.acks
+            && let UpstreamSessionError::ErrorFrame(text) = &error
+            && error.classify().kind.is_missing_permission()
+        {
+            acks.on_missing_permission(text);
         }
         self.fatal_error = Some(error.into());
     }

@@ -111,6 +111,8 @@ struct SharedSubscriptionState {
     leased_messages: AtomicU64,
     /// Cancelled by the subscription when its messages must return to the upstream.
     handover: CancellationToken,
+    /// Cancelled by the driver at the first message or receipt.
+    accepted: CancellationToken,
     /// Cancelled when the subscription is dropped.
     closing: CancellationToken,
     /// Set by the driver: whether delivery is blocked until some messages are acknowledged.
@@ -202,6 +204,12 @@ impl StompSubscription {
     /// Returns a handle that reports an overrun, even after the subscription has closed.
     pub fn prefetch_overrun_handle(&self) -> PrefetchOverrun {
         self.shared.overrun.clone()
+    }
+
+    /// Returns a token that is cancelled once the upstream has accepted the subscription. On an empty queue, that shows
+    /// only if the settings have a `receipt` header.
+    pub fn acceptance_token(&self) -> CancellationToken {
+        self.shared.accepted.clone()
     }
 
     /// Why there are no more batches: the driver has stopped or is not running.

@@ -326,6 +326,27 @@ impl BrokerServer {
         result.unwrap_or_else(|error| panic!("{queue} cannot be deleted: {error}"));
     }
 
+    /// Lets the user use only `queues`, and closes its connections.
+    pub fn allow_only_queues(&mut self, queues: &[String]) {
+        let names: Vec<_> = queues
+            .iter()
+            .map(|queue| queue.trim_start_matches("/queue/"))
+            .collect();
+        match self.kind {
+            BrokerKind::RabbitMq | BrokerKind::RabbitMq4 => {
+                let pattern = format!("^({})$", names.join("|"));
+                let write_pattern = format!("{pattern}|^amq.default$");
+                self.rabbitmqctl(&["set_permissions", LOGIN, &pattern, &write_pattern, &pattern]);
+                self.rabbitmqctl(&["close_all_user_connections", LOGIN, "new permissions"]);
+                return;
+            }
+            BrokerKind::ActiveMq => activemq::allow_only_queues(self.dir(), &names),
+            BrokerKind::Artemis => artemis::allow_only_queues(self.dir(), queues),
+        }
+        self.stop();
+        self.restart();
+    }
+
     /// Whether the queue exists or will be created automatically by the next message.
     pub fn has_queue(&mut self, queue: &str) -> bool {
         match self.kind {

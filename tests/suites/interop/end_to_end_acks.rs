@@ -4,6 +4,7 @@
 mod carbon;
 mod catch_up;
 mod defaults;
+mod queues;
 mod undelivered;
 
 use std::path::{Path, PathBuf};
@@ -25,6 +26,7 @@ use tests::programs;
 use tests::scratch::ScratchDir;
 use tests::servers::broker::{BrokerKind, BrokerServer, LOGIN, unique_queue};
 use tests::wait::{ok_if, poll_until, poll_with_interval};
+use topology::model::private_queue_name;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 const END_TO_END_ACKS_SETTING: &str = "acks: end-to-end";
@@ -87,14 +89,31 @@ impl AckedMesh {
         self
     }
 
+    /// The reply queues are named after the mesh, and the broker may be shared.
+    fn name(&self) -> String {
+        self.queue[1..].replace(['/', '.'], "-")
+    }
+
+    fn private_queue(&self) -> String {
+        private_queue_name(&self.name(), &self.queue)
+    }
+
+    fn wait_for_private_queue(&self) {
+        for site in &self.sites {
+            poll_until(WAIT_TIMEOUT, "the move to the private queue", || {
+                let acks = site.status()["acks"].clone();
+                ok_if(acks["private_links"] == json!(["eu"]), acks)
+            });
+        }
+    }
+
     fn write_topology(&self, file: &str, settings: &[&str]) -> PathBuf {
-        // The reply queues are named after the mesh, and the broker may be shared.
-        let mesh_name = self.queue[1..].replace(['/', '.'], "-");
-        let mut topology = self.deployment.topology().mesh(&mesh_name).queue(&self.queue).broker(
-            "eu",
-            self.broker_proxy.address(),
-            settings,
-        );
+        let mut topology = self
+            .deployment
+            .topology()
+            .mesh(&self.name())
+            .queue(&self.queue)
+            .broker("eu", self.broker_proxy.address(), settings);
 
         for name in SITES {
             topology = topology.agent(name, &[&format!("forward: {{ to: eu, {} }}", self.link_keys)]);
@@ -290,7 +309,7 @@ fn survives_a_purge_an_expiry_and_an_empty_disk(kind: BrokerKind) {
     mesh.wait_for_all_acks();
     mesh.stop_consumers();
     let purged_count = mesh.fill_queue();
-    broker.purge_queue(&mesh.queue);
+    broker.purge_queue(&mesh.private_queue());
 
     mesh.sites[0].kill();
     mesh.sites[0].restart();

@@ -187,29 +187,16 @@ fn wait_for_working_mtls(deployment: &mut MaintenanceHosts) {
 #[test]
 #[cfg_attr(without = "released", ignore)]
 fn all_nodes_roll_back_with_the_link_down() {
-    let [roll_back, export] =
-        [0, 1].map(|number| recipe("reference/upgrade.md", "Roll back an upgrade", number));
+    let roll_back = recipe("reference/upgrade.md", "Roll back an upgrade", 0);
     let mut deployment = start_deployment();
     for host in deployment.hosts.values_mut() {
         host.package_binary = previous_release();
     }
     simulate_broker_loss(&mut deployment, &AGENTS);
 
-    // A consumer that is still running would tell its competitor about the old spools, which both then report as replaced.
-    deployment.run_on_hosts(&CONSUMERS, "systemctl stop $unit");
-    deployment.run_on_hosts(&NODES, &roll_back);
-
-    let export = export.replace("mq.example.net:61614", &deployment.broker_addresses["mq"]);
-    deployment.hosts["us"].run_script(&export).unwrap_err();
+    deployment.run_on_hosts(&AGENTS, &roll_back);
+    deployment.run_on_hosts(&CONSUMERS, &roll_back);
 
     deployment.brokers["mq"].proxy.restore();
-    let typo = deployment.hosts["us"]
-        .run_script(&export.replace("--link mq", "--link typo"))
-        .unwrap_err();
-    assert!(typo.contains("no link `typo`"), "{typo}");
-
-    for site in AGENTS {
-        deployment.hosts[site].run_script(&export).unwrap();
-    }
     deployment.wait_for_delivery_without_warnings();
 }

@@ -59,10 +59,10 @@ impl Installation {
         }
     }
 
-    /// Writes the first `block_count` YAML blocks of the page, with the addresses and paths of this test.
-    fn write_topology(&self, block_count: usize) -> PathBuf {
+    /// Writes the YAML blocks of the page, with the addresses and paths of this test.
+    fn write_topology(&self) -> PathBuf {
         let blocks = ManualPage::from_docs("migration.md").code_blocks();
-        let yaml = blocks.iter().filter(|block| block.kind == "yaml").take(block_count);
+        let yaml = blocks.iter().filter(|block| block.kind == "yaml");
         let mut text: String = yaml.map(|block| block.text.as_str()).collect();
 
         let http = |name| format!("listen: {{ http: '{}' }}", self.deployment.node(name).http_address());
@@ -98,7 +98,7 @@ impl Installation {
 
     /// Acts as the owner of the broker.
     fn grant_request(&mut self) {
-        self.write_topology(2);
+        self.write_topology();
         let script = ManualPage::from_docs("migration.md").first_code_block("sh");
         let (is_success, output) =
             run_command_line(&parse_shell_script(&script)[0], self.deployment.scratch().path());
@@ -172,25 +172,23 @@ fn the_migration_loses_nothing_and_a_dead_carbon_behind_the_relay_is_replayed() 
     let old_consumer = installation.start_old_consumer();
     installation.grant_request();
 
-    let topology = installation.write_topology(1);
+    let topology = installation.write_topology();
     installation
         .nodes
         .push(installation.deployment.start_agent("us", &topology));
     installation.run_script(1000);
     installation.wait_for_whisper();
 
-    installation.write_topology(2);
     for name in ["c1", "c2"] {
         installation
             .nodes
             .push(installation.deployment.start_consumer(name, &topology));
     }
-    installation.nodes[0].reload(WAIT_TIMEOUT);
-    installation.run_script_until("the fallback", |installation| installation.check_mode("shared"));
+    installation.run_script_until("the move", |installation| installation.check_mode("end-to-end"));
     installation.wait_for_whisper();
 
     drop(old_consumer);
-    installation.run_script_until("end-to-end", |installation| installation.check_mode("end-to-end"));
+    installation.run_script(1000);
     installation.wait_for_whisper();
     assert_eq!(installation.critical_kinds, BTreeSet::new());
 

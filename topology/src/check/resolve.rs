@@ -79,6 +79,25 @@ pub(crate) fn hold_on_negotiating_links(mesh: &mut Mesh) {
     }
 }
 
+/// Tells each reader of a broker queue about its private queue.
+pub(crate) fn assign_private_queues(mesh: &mut Mesh) {
+    let graph = MeshGraph::from_mesh(mesh);
+    let subscriptions = mesh.subscriptions();
+    let private_queues: Vec<_> = subscriptions
+        .iter()
+        .map(|subscription| graph.private_queue(subscription.server, subscription.queue))
+        .collect();
+
+    // The fields are in the order of the subscriptions.
+    let collect_links = mesh.agents.iter_mut().flat_map(|agent| &mut agent.collect);
+    let fields = collect_links
+        .map(|link| &mut link.private_queue)
+        .chain(mesh.consumers.iter_mut().map(|consumer| &mut consumer.private_queue));
+    for (field, private_queue) in fields.zip(private_queues) {
+        *field = private_queue;
+    }
+}
+
 struct MeshDraftResolver<'d> {
     drafts: &'d MeshDraft<'d>,
     logins: UsersByAgent<'d>,
@@ -276,6 +295,7 @@ impl MeshDraftResolver<'_> {
             from: source.name.to_owned(),
             upstream,
             queue,
+            private_queue: None,
             pacing: collect.pacing,
         })
     }
@@ -317,6 +337,7 @@ impl MeshDraftResolver<'_> {
             from,
             broker,
             queue,
+            private_queue,
             database,
             hold,
             rules,
@@ -369,6 +390,7 @@ impl MeshDraftResolver<'_> {
                 from,
                 upstream: broker,
                 queue,
+                private_queue,
                 pacing: collect_pacing,
             }],
             rules,

@@ -7,7 +7,7 @@ use super::graph::{SenderBacklog, canonical_queue_name};
 use super::machine::find_reachable_status_address;
 use super::{
     Agent, AgentOrConsumer, BacklogId, BrokerAckMode, DatabaseUpstream, Link, MeshGraph, NodeSettingsRef,
-    RosterDatabase,
+    RosterDatabase, private_queue_name,
 };
 
 /// A backlog on another agent that delivers metrics to this node.
@@ -25,7 +25,7 @@ pub struct InboundFeed {
     pub broker: Option<String>,
     /// Whether the sender asks for end-to-end acknowledgements through that broker.
     pub has_end_to_end_acks: bool,
-    /// Whether it falls back to the broker's receipts if the acknowledgements fail.
+    /// Whether it counts the broker's receipts as delivery while it sends to the named queue.
     pub negotiates_acks: bool,
     /// Whether the sender holds its batches after their delivery.
     pub has_hold: bool,
@@ -313,6 +313,16 @@ impl<'m> MeshGraph<'m> {
     /// Whether `link` expects end-to-end acknowledgements for the messages that it sends to `queue`.
     pub(crate) fn expects_acks(&self, link: &'m Link, queue: &'m str) -> bool {
         self.acknowledging_readers(link, queue).is_some()
+    }
+
+    /// The private queue that stands in for `queue` at `server`. `None` if no link expects acknowledgements there.
+    pub(crate) fn private_queue(&self, server: &'m str, queue: &'m str) -> Option<String> {
+        let mut links = self
+            .backlogs_sent_to(server, queue)
+            .iter()
+            .filter_map(|backlog| backlog.link);
+        let is_used = links.any(|link| self.expects_acks(link, queue));
+        is_used.then(|| private_queue_name(&self.mesh().name, queue))
     }
 
     /// Whether `link` asks for acknowledgements although its broker has no `acks` setting.

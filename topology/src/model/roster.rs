@@ -131,11 +131,18 @@ impl Mesh {
                     .map(|subscription| subscription.queue),
             );
 
+            let private_queues = queues
+                .iter()
+                .filter_map(|queue| graph.private_queue(&broker.name, queue));
+            let all_queues: BTreeSet<_> = private_queues
+                .chain(queues.iter().map(|&queue| queue.to_owned()))
+                .collect();
+
             brokers.push(BrokerToSurvey {
                 name: broker.name.clone(),
                 vhost: broker.stomp.vhost.clone(),
                 management: broker.management.clone(),
-                queues: queues.into_iter().map(str::to_owned).collect(),
+                queues: all_queues.into_iter().collect(),
             });
         }
         MeshRoster { brokers, members }
@@ -221,7 +228,10 @@ consumers: { c: { from: mq, graphite: [g] }, near: { host: eu, from: mq, graphit
         assert_eq!(consumer.machine_name(), None);
         assert_eq!(*us.next_hops, ["mq"]);
         assert_eq!(*consumer.subscriptions, [("mq".to_owned(), "/queue/graphite".to_owned())]);
-        assert_eq!(roster.brokers[0].queues, ["/queue/copy", "/queue/graphite"]);
+        assert_eq!(
+            roster.brokers[0].queues,
+            ["/queue/copy", "/queue/graphite", "/queue/packetboat.acks.data.m.graphite"]
+        );
         assert!(us.databases.is_empty());
         assert_eq!(consumer.databases[0].name, "g:2003");
         assert_eq!(near.databases[0].name, "eu:2003");

@@ -117,10 +117,14 @@ pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, 
 
         let note = match new_broker.acks {
             Some(BrokerAckMode::EndToEnd) => {
-                "its users need access to the reply queues; test that with `packetboat topology check --node`"
+                "its users need access to the reply queues and the private queue; test that with `packetboat topology check --node`"
             }
-            Some(BrokerAckMode::Broker) => "agents no longer resend the metrics that it loses",
-            None => "agents use end-to-end acknowledgements while they work, and its receipts otherwise",
+            Some(BrokerAckMode::Broker) => {
+                "agents no longer resend the metrics that it loses; reload them before the consumers, which stop reading the private queue"
+            }
+            None => {
+                "agents use end-to-end acknowledgements on the private queue, and its receipts on the named queue"
+            }
         };
         changes.for_node(&new_broker.name).add(Note, note);
     }

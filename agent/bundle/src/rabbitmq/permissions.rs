@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use percent_encoding::percent_decode_str;
 use topology::Mesh;
-use topology::model::{Broker, BrokerAckMode, StompUpstream, Upstream, reply_queue_name};
+use topology::model::{Broker, BrokerAckMode, StompUpstream, Upstream, private_queue_name, reply_queue_name};
 
 const DEFAULT_EXCHANGE: &str = "amq.default";
 /// This pattern matches the queues that RabbitMQ creates for subscribers of an exchange.
@@ -121,14 +121,21 @@ impl<'m> BrokerUsage<'m> {
                 };
                 for queue in link.queues.iter() {
                     usage.add_sender(upstream, &queue.destination, reply_queue.as_deref());
+                    if has_replies && !is_exchange(&queue.destination) {
+                        usage.add_sender(upstream, &private_queue_name(&mesh.name, &queue.destination), None);
+                    }
                 }
             }
             for link in agent.collect.iter().filter(|link| link.from == broker.name) {
-                usage.add_reader(&link.upstream, &link.queue, has_replies);
+                for queue in [&link.queue].into_iter().chain(&link.private_queue) {
+                    usage.add_reader(&link.upstream, queue, has_replies);
+                }
             }
         }
         for consumer in mesh.consumers.iter().filter(|consumer| consumer.from == broker.name) {
-            usage.add_reader(&consumer.broker, &consumer.queue, has_replies);
+            for queue in [&consumer.queue].into_iter().chain(&consumer.private_queue) {
+                usage.add_reader(&consumer.broker, queue, has_replies);
+            }
         }
 
         // The management API lists only the virtual hosts in which a user has a permission entry.
@@ -181,6 +188,10 @@ impl<'m> BrokerUsage<'m> {
         let login = upstream.login.as_deref()?;
         Some(self.permissions.entry(login).or_default())
     }
+}
+
+fn is_exchange(destination: &str) -> bool {
+    matches!(Destination::parse(destination), Destination::Exchange(_))
 }
 
 fn find_header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {

@@ -26,7 +26,7 @@ pub(crate) fn request_for_owner(mesh: &Mesh, broker: &Broker) -> String {
         text += "  We need the certificate of the CA that has signed the broker's certificate.\n";
     }
     if broker.acks != Some(BrokerAckMode::Broker) {
-        text += "  Each agent declares a small queue for its acknowledgements.\n";
+        text += "  Each agent declares a small queue for its acknowledgements, and all nodes share a private queue for the metrics.\n";
     }
     if !usage.permissions.is_empty() {
         text += "  They need these users, or these permissions in addition to those of an existing user:\n";
@@ -47,5 +47,5 @@ pub(crate) fn request_for_owner(mesh: &Mesh, broker: &Broker) -> String {
         }
     }
 
-    text + "  The queue of the metrics must have no TTL, no delivery limit, and no length limit that drops messages.\n"
+    text + "  The queues of the metrics must have no TTL, no delivery limit, and no length limit that drops messages.\n"
 }

@@ -7,17 +7,29 @@
 //!    '----- `receiver` <----------- reply queue <----------- `replier`
 //! ```
 //!
-//! Readers acknowledge whenever a message requests it, whatever their own topology says, so the mode can be switched
-//! node by node. Replies use separate connections, so a failure there never interrupts the metrics.
+//! The queue decides the contract (`queue_choice`):
+//!
+//! | | named queue | private queue |
+//! |---|---|---|
+//! | is read by | any program | the nodes of the mesh |
+//! | carries | text | columnar messages |
+//! | a metric is delivered at | the broker's receipt | a reader's reply |
+//! | a missing message is | reported by the readers | resent |
+//!
+//! With `acks: end-to-end`, only a reply counts on either queue. Replies use separate connections, so a failure there
+//! never interrupts the metrics.
 //!
 //! The spool retains the batches and decides what is lost. This module holds the rest of the sender's state: the
-//! `window` that paces each link, what is known about the readers, and the `negotiation` of the link's mode.
+//! `window` that paces each link, and what is known about the readers.
 //!
 //! Other users of the broker may be able to publish to a reply queue. A reply therefore counts only if it names one of
-//! the agent's runs. A run is one start of a link. Its ID is 128 random bits, which only the readers of the data queue
-//! see.
+//! the agent's runs. A run is one start of a link on one queue. Its ID is 128 random bits, which on the private queue
+//! only the readers see.
 
-mod negotiation;
+pub(crate) mod link;
+mod named_acks;
+pub(crate) mod private_queues;
+mod queue_choice;
 mod reader_pace;
 pub(crate) mod receiver;
 pub(crate) mod replier;
@@ -27,29 +39,28 @@ pub(crate) mod source;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::endpoints::EndpointHealth;
 use forwarder::pace::CatchUpPacer;
-use forwarder::wire::UPGRADE_REMEDY;
+use forwarder::wire::SendSeqCounter;
 use forwarder::{Epoch, Lane};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use spool::LinkMode;
+use spool::{LinkMode, SeqRangeSet};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::negotiation::ModeNegotiation;
+use self::named_acks::NamedQueueAcks;
+use self::private_queues::PrivateQueueStore;
+use self::queue_choice::QueueChoice;
 use self::reader_pace::ReaderPaces;
 use self::reply::AckReply;
 use self::window::{AckWindow, ReaderAckProgress};
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
 const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
-/// A reader that has been silent for this long has missed a keepalive, and may not have lost its session yet.
-const FAILING_READER_SILENCE: Range<Duration> = Duration::from_secs(20)..Duration::from_secs(180);
 /// After this long, the readers have received a watermark and saved it.
 const ESTABLISHMENT_DELAY: Duration = Duration::from_secs(90);
 /// The number of copies of a watermark if a reader has been missing them.
@@ -59,8 +70,10 @@ const MAX_WATERMARK_COPIES: usize = 32;
 #[derive(Debug, Clone, Default)]
 pub struct AckTracker {
     state: Arc<Mutex<AckTrackerState>>,
-    /// Notified after each reply, and when a broker accepts or rejects the use of a reply queue.
-    reply_received: Arc<Notify>,
+    /// Notified after each reply, and when a broker accepts or rejects the use of a queue.
+    changed: Arc<Notify>,
+    /// Which links use their private queue.
+    pub private_queues: PrivateQueueStore,
 }
 
 #[derive(Debug, Default)]
@@ -71,6 +84,8 @@ struct AckTrackerState {
     rejections: BTreeMap<(String, ReplyQueueDirection), String>,
     /// The brokers that have accepted the use of a reply queue, and have not rejected it since.
     acceptances: BTreeSet<(String, ReplyQueueDirection)>,
+    /// The broker's response to each of this node's subscriptions to a private queue, by broker and queue.
+    private_subscriptions: BTreeMap<(String, String), Result<(), String>>,
     /// The brokers without an `acks` setting.
     negotiating_brokers: BTreeSet<String>,
     /// When each broker has stopped confirming this node's replies.
@@ -97,7 +112,19 @@ pub struct AcksView {
     /// The mode of each link that asks for acknowledgements.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub modes: BTreeMap<String, LinkMode>,
-    /// The brokers without an `acks` setting. Their links fall back if the replies fail.
+    /// The links that send to their private queue.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub private_links: Vec<String>,
+    /// For each link on its named queue, the readers that do not read the private queue, if no other reader does.
+    #[serde(skip)]
+    pub readers_without_private_queue: BTreeMap<String, Vec<String>>,
+    /// The brokers at which this node reads a private queue.
+    #[serde(skip)]
+    pub private_queue_brokers: BTreeSet<String>,
+    /// The private queues that this node may not use, each with its destination.
+    #[serde(skip)]
+    pub private_queue_refusals: Vec<(String, ReplyQueueRejection)>,
+    /// The brokers without an `acks` setting. Their receipts count as delivery on the named queue.
     #[serde(skip)]
     pub negotiating_brokers: BTreeSet<String>,
     /// For each link that expects acknowledgements, the readers that are not sending any.
@@ -130,16 +157,22 @@ pub struct ReplyQueueRejection {
 struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
-    /// Whether the log has named a reader that is too old for this release.
-    has_reported_old_reader: bool,
-    /// `None` with an explicit `acks: end-to-end`.
-    negotiation: Option<ModeNegotiation>,
-    /// Whether a reply has arrived that the negotiation has yet to see.
-    has_new_reply: bool,
+    choice: QueueChoice,
+    named_acks: NamedQueueAcks,
+    /// The broker's name and the destination of the private queue, once the link has started.
+    broker: String,
+    private_queue: String,
     /// The total of rejected lines in the last reply of each reader.
     rejected_lines: BTreeMap<String, u64>,
     /// The current run, once the link has started.
     run: Option<Epoch>,
+    send_seqs: Option<SendSeqCounter>,
+    /// When the run was first ready to send.
+    ready_since: Option<Instant>,
+    /// The send sequence number of the latest watermark.
+    watermark_seq: Option<u64>,
+    /// Whether the last reply has listed unfinished messages of the run.
+    is_reader_busy: bool,
     window: AckWindow,
     reader_paces: ReaderPaces,
     /// The link's pacer, once the link has started.
@@ -166,10 +199,13 @@ impl AckTracker {
         for (name, readers) in links {
             let link = state.links.entry(name.clone()).or_default();
             link.readers.retain(|reader, _| readers.contains(reader));
+            link.choice.readers.retain(|reader, _| readers.contains(reader));
             for reader in readers {
-                link.readers.entry(reader.clone()).or_insert(None);
+                link.readers.entry(reader.clone()).or_default();
+                link.choice.readers.entry(reader.clone()).or_default();
             }
         }
+        self.changed.notify_waiters();
     }
 
     /// Whether the readers of `backlog` have been receiving its watermarks for a while.
@@ -183,17 +219,25 @@ impl AckTracker {
         established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
     }
 
-    /// The mode of `backlog`. `None` if it asks for no acknowledgements.
-    pub fn mode(&self, backlog: &str) -> Option<LinkMode> {
-        Some(self.state.lock().links.get(backlog)?.mode())
+    /// What the readers have acknowledged of the `send_seqs` that a watermark of `backlog` lists.
+    pub fn named_queue_acks(&self, backlog: &str, send_seqs: &SeqRangeSet) -> SeqRangeSet {
+        let mut state = self.state.lock();
+        let link = state.links.get_mut(backlog);
+        link.map(|link| link.named_acks.for_watermark(send_seqs))
+            .unwrap_or_default()
     }
 
-    /// Whether messages from `backlog` are arriving at a reader. `None` if there is no sign of a reader that can reply.
+    /// The mode of `backlog`. `None` if it asks for no acknowledgements.
+    pub fn mode(&self, backlog: &str) -> Option<LinkMode> {
+        Some(self.state.lock().links.get(backlog)?.choice.mode())
+    }
+
+    /// Whether messages from `backlog` are arriving at a reader. `None` if the link accepts no replay requests.
     pub(crate) fn is_queue_read(&self, backlog: &str) -> Option<bool> {
         let state = self.state.lock();
         let link = state.links.get(backlog)?;
-        match link.mode() {
-            LinkMode::Unanswered | LinkMode::Denied => None,
+        match link.choice.mode() {
+            LinkMode::Denied => None,
             _ => Some(is_within_silence_timeout(link.last_arrival_at)),
         }
     }
@@ -212,7 +256,7 @@ impl AckTracker {
     pub(crate) async fn wait_for_reply_queue_verdict(&self, broker: &str, direction: ReplyQueueDirection) {
         loop {
             // Subscribe before polling, so that a change in between is not missed.
-            let next_change = self.reply_received.notified();
+            let next_change = self.changed.notified();
             if self.may_use_reply_queues(broker, direction).is_some() {
                 return;
             }
@@ -233,8 +277,20 @@ impl AckTracker {
         };
 
         for (name, link) in &state.links {
-            view.modes.insert(name.clone(), link.mode());
-            if link.window.has_blocked_recently(Instant::now()) {
+            view.modes.insert(name.clone(), link.choice.mode());
+            if link.choice.is_private {
+                view.private_links.push(name.clone());
+            } else if !link.choice.is_offered() && !link.choice.is_reply_queue_refused {
+                let readers = link.choice.readers_without_private_queue().cloned().collect();
+                view.readers_without_private_queue.insert(name.clone(), readers);
+            }
+            if let Some(error) = link.choice.refusal.clone() {
+                let direction = ReplyQueueDirection::Send;
+                let refusal = ReplyQueueRejection { broker: link.broker.clone(), direction, error };
+                view.private_queue_refusals
+                    .push((link.private_queue.clone(), refusal));
+            }
+            if link.window.has_blocked_recently(Instant::now()) || link.is_about_to_move() {
                 view.paced_links.push(name.clone());
             }
             view.silent_readers
@@ -249,10 +305,34 @@ impl AckTracker {
         for ((broker, direction), error) in state.rejections.clone() {
             view.refusals.push(ReplyQueueRejection { broker, direction, error });
         }
+        for ((broker, queue), response) in state.private_subscriptions.clone() {
+            if let Err(error) = response {
+                let direction = ReplyQueueDirection::Receive;
+                view.private_queue_refusals
+                    .push((queue, ReplyQueueRejection { broker, direction, error }));
+            } else {
+                view.private_queue_brokers.insert(broker);
+            }
+        }
         for (broker, since) in &state.blocked_since {
             view.blocking_brokers.insert(broker.clone(), since.elapsed());
         }
         view
+    }
+
+    /// Records or clears the `response` of `broker` to this node's subscription to the private `queue`.
+    pub(crate) fn set_private_subscription(
+        &self,
+        broker: &str,
+        queue: &str,
+        response: Option<Result<(), String>>,
+    ) {
+        let subscriptions = &mut self.state.lock().private_subscriptions;
+        let key = (broker.to_owned(), queue.to_owned());
+        match response {
+            Some(response) => subscriptions.insert(key, response),
+            None => subscriptions.remove(&key),
+        };
     }
 
     /// Records that `broker` has confirmed no reply `since` then. An earlier start is kept.
@@ -278,7 +358,7 @@ impl AckTracker {
         } else {
             state.rejections.remove(&key);
         }
-        self.reply_received.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     fn record_reply_queue_acceptance(&self, broker: &str, direction: ReplyQueueDirection) {
@@ -308,49 +388,41 @@ impl AckTracker {
         rejections
     }
 
+    /// The runs of a named queue are public, so `reply` needs no authentication for this.
+    fn record_named_queue_acks(&self, reply: &AckReply) {
+        for link in self.state.lock().links.values_mut() {
+            link.named_acks.record(&reply.messages.done);
+        }
+    }
+
     /// Applies a `reply` to all links, and wakes those that are waiting for their window.
     fn on_reply(&self, reply: &AckReply) {
         for link in self.state.lock().links.values_mut() {
             link.on_reply(reply, Instant::now());
         }
-        self.reply_received.notify_waiters();
+        self.changed.notify_waiters();
     }
 }
 
 impl LinkAckState {
-    fn mode(&self) -> LinkMode {
-        self.negotiation
-            .as_ref()
-            .map_or(LinkMode::EndToEnd, ModeNegotiation::mode)
+    /// Whether the link only waits for its messages to leave the named queue, from which a reader is taking them.
+    fn is_about_to_move(&self) -> bool {
+        let has_active_reader = self.readers.values().any(|&time| is_within_silence_timeout(time));
+        !self.choice.is_private && self.choice.is_offered() && !self.choice.is_denied() && has_active_reader
     }
 
-    /// Whether messages are arriving at the readers, and nothing suggests that another program gets any.
-    fn is_read_only_by_nodes(&self) -> bool {
-        match &self.negotiation {
-            Some(negotiation) => {
-                negotiation.allows_columnar(Instant::now()) && is_within_silence_timeout(self.last_arrival_at)
-            }
-            None => true,
-        }
-    }
-
-    /// Whether a reader has stopped replying so recently that it may still have messages, which the broker will
-    /// redeliver.
-    fn has_failing_reader(&self) -> bool {
-        let mut reply_times = self.readers.values().flatten();
-        reply_times.any(|time| FAILING_READER_SILENCE.contains(&time.elapsed()))
+    /// Whether the latest watermark has passed through the named queue. The readers take a watermark as evidence that
+    /// earlier messages are lost, so none may overtake a long queue. In strict order, no message may overtake another.
+    fn has_named_queue_drained(&self, is_ordered: bool) -> bool {
+        let (Some(watermark_seq), Some(send_seqs)) = (self.watermark_seq, &self.send_seqs) else {
+            return false;
+        };
+        let is_finished = watermark_seq == send_seqs.peek().number && !self.is_reader_busy;
+        self.window.latest_arrival(Lane::Backlog) >= watermark_seq && (is_finished || !is_ordered)
     }
 
     fn on_reply(&mut self, reply: &AckReply, now: Instant) {
         let Some(run) = self.run else { return };
-
-        // Such a reader counts as silent, so that a link with the default settings sends it text.
-        if !reply.reads_columnar {
-            if !std::mem::replace(&mut self.has_reported_old_reader, true) {
-                tracing::warn!(node = reply.reader, "a reader runs an unsupported release: {UPGRADE_REMEDY}");
-            }
-            return;
-        }
 
         let messages = &reply.messages;
         let latest_arrivals = messages.arrived.each_ref().map(|lane| lane.highest(run));
@@ -364,13 +436,16 @@ impl LinkAckState {
             None => return,
         }
 
-        self.has_new_reply = true;
-
-        // The readers can set the pace only through the window, which a shared queue does without.
-        let feedback = self.reader_paces.on_reply(&reply.reader, reply.pace, now);
-        if self.mode() != LinkMode::Shared {
-            self.pacer.set_feedback(feedback);
+        if let Some(reads) = reply.reads_private_queue(&self.private_queue)
+            && let Some(entry) = self.choice.readers.get_mut(&reply.reader)
+        {
+            *entry = Some(reads);
         }
+
+        // The readers can set the pace only through the window.
+        let is_end_to_end = self.choice.mode() == LinkMode::EndToEnd;
+        let feedback = self.reader_paces.on_reply(&reply.reader, reply.pace, now);
+        self.pacer.set_feedback(feedback.filter(|_| is_end_to_end));
 
         if reply.wants_watermark {
             self.is_watermark_wanted = true;
@@ -380,15 +455,17 @@ impl LinkAckState {
         }
 
         // Watermarks have backlog priority, so only that lane shows that they reach a reader.
-        if latest_arrivals[Lane::Backlog as usize].is_some() {
+        if is_end_to_end && latest_arrivals[Lane::Backlog as usize].is_some() {
             self.established_at.get_or_insert(now);
         }
 
+        self.is_reader_busy = messages.pending.highest(run).is_some();
         let progress = ReaderAckProgress {
             acked_ranges: messages.done.ranges(run),
             latest_arrivals,
-            is_busy: messages.pending.highest(run).is_some(),
-            has_competitor_without_replies: self.readers.values().any(Option::is_none),
+            is_busy: self.is_reader_busy,
+            has_competitor_without_replies: !self.choice.is_private
+                && self.readers.values().any(Option::is_none),
         };
         self.discount_outages();
         self.window.on_reply(&progress, now);
@@ -424,7 +501,7 @@ impl LinkAckState {
         let is_queue_read = is_within_silence_timeout(self.last_arrival_at);
         let mut copies = if is_queue_read {
             self.readers.len() + fastrand::usize(..2)
-        } else if has_new_watermark && self.negotiation.is_some() {
+        } else if has_new_watermark && self.choice.mode() != LinkMode::EndToEnd {
             // The readers may be running, and only unable to reply.
             self.readers.len()
         } else {
@@ -432,6 +509,7 @@ impl LinkAckState {
         };
 
         if has_new_watermark {
+            self.watermark_seq = self.send_seqs.as_ref().map(|send_seqs| send_seqs.peek().number);
             if self.is_watermark_wanted && is_queue_read {
                 copies = copies.max(MAX_WATERMARK_COPIES);
             }

@@ -65,13 +65,19 @@ impl ReaderDeliveryObserver {
     pub(crate) fn new(
         upstream_name: &str,
         upstream: &StompUpstream,
+        private_queue: Option<&str>,
         role: ReaderDedupStrategy,
         intake: Intake,
         peers: PeerTracker,
         delivery: DeliveryTrackers,
         clock: Clock,
     ) -> Self {
-        let replier = AckReplier::new(upstream_name, delivery.watermarks.clone(), delivery.replays.clone());
+        let replier = AckReplier::new(
+            upstream_name,
+            private_queue.is_some(),
+            delivery.watermarks.clone(),
+            delivery.replays.clone(),
+        );
         Self {
             upstream_name: upstream_name.to_owned(),
             is_upstream_agent: upstream.is_agent,
@@ -127,6 +133,16 @@ impl ReaderDeliveryObserver {
                 &self.clock,
             )
             .await;
+    }
+
+    /// Records the broker's `response` to the subscription to the private `queue`. `None` once the reader has stopped.
+    pub(crate) fn on_private_subscription(&self, queue: &str, response: Option<Result<(), String>>) {
+        if let Some(response) = &response {
+            self.replier.set_reads_private_queue(queue, response.is_ok());
+        }
+        self.delivery
+            .acks
+            .set_private_subscription(&self.upstream_name, queue, response);
     }
 
     /// Whether the broker lets this node send replies. `None` until it has responded to one.

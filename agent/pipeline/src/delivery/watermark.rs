@@ -15,7 +15,6 @@
 //! A broker's receipt does not mean that the nodes reading from the broker have the metrics. With end-to-end
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
 //! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
-//! A link that has fallen back does the same, in a *provisional* watermark.
 //!
 //! `unverified` lists the ranges that a watermark has passed without evidence of delivery. The tracker does not judge
 //! whether a site is late: it publishes a `snapshot` and the `arrivals`, from which `status` rates each site.
@@ -99,8 +98,8 @@ pub struct OutletUpdate {
     /// The messages in [`WatermarkTracker::queues_listed_in_watermarks`], and the number of lines that the outlet has
     /// delivered.
     pub sent_messages: Option<(SeqRangeSet, u64)>,
-    /// Whether the link asks for acknowledgements, but gets none.
-    pub is_provisional: bool,
+    /// Those of the messages that a reader has acknowledged.
+    pub acknowledged: SeqRangeSet,
     /// Whether the agent accepts no metrics and has delivered all that it had. The next hops then do not suspect a loss
     /// if its spool is replaced.
     pub is_drained: bool,
@@ -298,7 +297,8 @@ impl WatermarkTracker {
             && feed.config.negotiates_acks
             && !feed.config.can_query_competitors
         {
-            watermark.claim.send_seqs = SeqRangeSet::default();
+            // After a move to the private queue, the watermarks still list these messages.
+            watermark.acknowledged = std::mem::take(&mut watermark.claim.send_seqs);
             watermark.claim.is_provisional = false;
         }
     }
@@ -418,14 +418,14 @@ impl WatermarkTracker {
         let OutletUpdate {
             watermarks,
             sent_messages,
-            is_provisional,
+            acknowledged,
             is_drained,
             mut outlooks,
             replays,
         } = update;
         let state = &mut *self.0.lock();
 
-        let mut claim = WatermarkClaim { is_provisional, ..WatermarkClaim::default() };
+        let mut claim = WatermarkClaim::default();
         if let Some((send_seqs, lines)) = sent_messages {
             if matches!(outlet.destination, OutletNextHop::Broker { .. }) {
                 claim.send_seqs = send_seqs;
@@ -455,12 +455,8 @@ impl WatermarkTracker {
                 .insert(state.plan.node.clone(), state.plan.aggregation_delay.as_secs());
         }
 
-        // The readers may turn out to have missed some of these metrics, so the next watermark can be earlier.
-        if is_provisional {
-            state.outgoing_watermarks.remove(&outlet.name);
-        }
-
         let mut watermark = state.new_watermark(&outlet.name, claim, now);
+        watermark.acknowledged = acknowledged;
         watermark.is_drained = is_drained;
         watermark.outlook = outlooks.remove(&state.plan.node);
         watermark.relayed_outlooks = outlooks;

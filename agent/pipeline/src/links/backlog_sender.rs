@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use forwarder::pace::BandwidthBudget;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
-    StompSinkSettings,
+    StompSinkSettings, probe_with_empty_watermarks,
 };
 use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed, SendSeqCounter};
 use forwarder::{
@@ -23,7 +24,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, LinkEncoding, StompUpstream, Upstream};
 
-use crate::delivery::acks::source::{AckPacedSource, EndToEndAckLink, LaneAckRequester};
+use crate::delivery::acks::link::EndToEndAckLink;
+use crate::delivery::acks::source::{AckPacedSource, LaneAckRequester};
 use crate::delivery::replay::LinkContactObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::{FailoverConnector, StompDialer};
@@ -60,6 +62,8 @@ pub struct BacklogSendTask {
     pub watermarks: OutgoingWatermarkFeed,
     /// Set if the backlog expects end-to-end acknowledgements.
     pub acks: Option<EndToEndAckLink>,
+    /// Generates the ID of a run. It must be unguessable, because it authenticates the replies.
+    pub generate_run: fn() -> io::Result<Epoch>,
     /// Receives the link's state and counters.
     pub watch: LinkWatch,
     /// Opens connections to Graphite.
@@ -86,8 +90,8 @@ impl DatabaseSendJob for BacklogLaneSender<'_> {
 }
 
 impl BacklogSendTask {
-    /// Sends the backlog until `stop`. `run` identifies this start of the link.
-    pub async fn run(&self, dialer: Arc<dyn StompDialer>, run: Epoch, stop: CancellationToken) -> Result<()> {
+    /// Sends the backlog until `stop`.
+    pub async fn run(&self, dialer: Arc<dyn StompDialer>, stop: CancellationToken) -> Result<()> {
         self.watch
             .catch_up_pacer()
             .set_bandwidth_budget(self.bandwidth.clone());
@@ -100,14 +104,14 @@ impl BacklogSendTask {
         };
         tokio::select! {
             biased;
-            result = self.send(dialer, run, stop) => result,
+            result = self.send(dialer, stop) => result,
             never = self.watch.report_outages_to_pacer(reader_silence) => match never {},
         }
     }
 
-    async fn send(&self, dialer: Arc<dyn StompDialer>, run: Epoch, stop: CancellationToken) -> Result<()> {
+    async fn send(&self, dialer: Arc<dyn StompDialer>, stop: CancellationToken) -> Result<()> {
         match &self.link.upstream {
-            Upstream::Stomp(upstream) => self.send_over_stomp(dialer, upstream, run, &stop).await,
+            Upstream::Stomp(upstream) => self.send_over_stomp(dialer, upstream, &stop).await,
             Upstream::Database(database) => {
                 let connector = DatabaseConnector {
                     name: self.watch.name().to_owned(),
@@ -129,14 +133,18 @@ impl BacklogSendTask {
         &self,
         dialer: Arc<dyn StompDialer>,
         upstream: &StompUpstream,
-        run: Epoch,
         stop: &CancellationToken,
     ) -> Result<()> {
         let failover = FailoverConnector::new(dialer, upstream, &self.node, self.watch.endpoint_health());
+        if let Some(acks) = &self.acks {
+            while self.send_until_move(acks, &failover, upstream, stop).await? {}
+            return Ok(());
+        }
+
         let send_seqs = if upstream.is_agent {
             None
         } else {
-            Some(self.start_send_seq_run(run))
+            Some(SendSeqCounter::new((self.generate_run)()?))
         };
         let settings = |lane| self.stomp_settings(upstream, lane, send_seqs.clone());
         let new_uplink = |lane| StompUplink::new(failover.clone(), settings(lane), settings(Lane::Fresh));
@@ -145,32 +153,62 @@ impl BacklogSendTask {
             biased;
             result = self.send_lanes(new_uplink, stop) => result,
             never = self.send_failover_watermarks(&failover, upstream) => match never {},
-            never = self.negotiate_mode() => match never {},
         }
     }
 
-    async fn negotiate_mode(&self) -> Infallible {
-        match &self.acks {
-            Some(acks) if self.link.negotiates_acks => acks.negotiate(&self.watch).await,
-            _ => pending().await,
+    /// Sends one run to the named queue or to the private queue, until `stop` or until the link moves to the other.
+    /// Returns whether it has moved.
+    async fn send_until_move(
+        &self,
+        acks: &EndToEndAckLink,
+        failover: &FailoverConnector,
+        upstream: &StompUpstream,
+        stop: &CancellationToken,
+    ) -> Result<bool> {
+        let run = (self.generate_run)()?;
+        let send_seqs = SendSeqCounter::new(run);
+        let is_private = acks.start_run(run, &send_seqs).await;
+
+        let named_settings = |lane| self.stomp_settings(upstream, lane, Some(send_seqs.clone()));
+        let private_settings = |lane| StompSinkSettings {
+            queue: acks.private_queue.clone(),
+            avoids_empty_messages: false,
+            ..named_settings(lane)
+        };
+        let settings = |lane| {
+            if is_private {
+                private_settings(lane)
+            } else {
+                named_settings(lane)
+            }
+        };
+        let new_uplink = |lane| StompUplink::new(failover.clone(), settings(lane), settings(Lane::Fresh));
+        let probe = || async {
+            let connection = failover.clone().connect().await.ok()?;
+            Some(probe_with_empty_watermarks(connection, &private_settings(Lane::Fresh)).await)
+        };
+
+        let stop_run = stop.child_token();
+        let mut sending = Box::pin(self.send_lanes(new_uplink, &stop_run));
+        tokio::select! {
+            biased;
+            result = &mut sending => return result.map(|()| false),
+            () = acks.wait_for_move(is_private, probe) => stop_run.cancel(),
         }
+
+        // The outstanding receipts still belong to the old queue.
+        sending.await?;
+        acks.move_to(!is_private).await;
+        Ok(true)
     }
 
-    /// The best encoding that the link may use. With acknowledgements, they decide whether it does.
+    /// The best encoding that the link may use. With acknowledgements, its queue decides whether it does.
     fn encoding(&self) -> LinkEncoding {
         if self.acks.is_some() && !self.link.is_encoding_explicit {
             LinkEncoding::Columnar
         } else {
             self.link.encoding
         }
-    }
-
-    /// Starts a new `run` of send sequence numbers. It must be unguessable, because it authenticates the replies.
-    fn start_send_seq_run(&self, run: Epoch) -> SendSeqCounter {
-        if let Some(acks) = &self.acks {
-            acks.start_run(run);
-        }
-        SendSeqCounter::new(run)
     }
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know

@@ -7,7 +7,6 @@ use access::users::TrustedPeer;
 use forwarder::sink::store::{BatchStoreError, BatchStoreSink, CommitFuture, SinkBatchStore};
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with_reconnect};
-use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::SessionCommitChain;
@@ -19,6 +18,7 @@ use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::{FailoverConnector, StompDialer};
+use crate::links::private_queue::consume_private_queue;
 use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::validator::IntakeLineValidator;
@@ -68,6 +68,7 @@ impl CollectLinkTask {
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,
+            link.private_queue.as_deref(),
             ReaderDedupStrategy::Collector,
             intake.clone(),
             peers,
@@ -111,7 +112,7 @@ impl CollectLinkTask {
 
     /// Collects until `stop`, over the sessions that `dialer` opens.
     pub async fn run(&self, dialer: Arc<dyn StompDialer>, watch: &LinkWatch, stop: CancellationToken) {
-        let CollectLink { upstream, pacing, .. } = &self.link;
+        let CollectLink { upstream, private_queue, pacing, .. } = &self.link;
         let node = &self.spool_connector.store.node;
         let hooks = SubscriptionHooks {
             validator: self.validator.clone(),
@@ -125,22 +126,30 @@ impl CollectLinkTask {
             subscriber.catch_up_pacer = watch.catch_up_pacer().clone();
         }
 
-        let lanes = join_all(subscribers.into_iter().map(async |subscriber| {
-            let watch = subscriber.lane_watch(watch);
+        let collect_lane = |subscriber, watch: LinkWatch, stop: CancellationToken| {
             let spool = self.spool_connector.clone();
-            consume_with_reconnect(
-                spool,
-                ReconnectBackoff::default(),
-                subscriber,
-                ReconnectBackoff::default(),
-                &watch,
+            let backoff = ReconnectBackoff::default;
+            async move { consume_with_reconnect(spool, backoff(), subscriber, backoff(), &watch, &stop).await }
+        };
+        let lanes = subscribers
+            .iter()
+            .map(|subscriber| collect_lane(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
+        let lanes: Vec<_> = lanes.collect();
+        let collect = async {
+            let named = subscribers[0].clone();
+            let private = consume_private_queue(
+                named,
+                private_queue.as_deref(),
+                &self.observer,
+                watch,
                 &stop,
-            )
-            .await;
-        }));
+                collect_lane,
+            );
+            tokio::join!(biased; private, join_all(lanes));
+        };
 
         self.observer
-            .run_with_acks(lanes.map(drop), failover.for_replies(), watch.endpoint_health())
+            .run_with_acks(collect, failover.for_replies(), watch.endpoint_health())
             .await;
     }
 }

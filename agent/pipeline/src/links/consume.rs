@@ -37,6 +37,7 @@ use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
+use crate::links::private_queue::consume_private_queue;
 use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::uplink::{
@@ -120,18 +121,25 @@ impl ConsumerTask {
         watch: &LinkWatch,
         stop: &CancellationToken,
     ) {
-        let Consumer { name, broker, .. } = &self.consumer;
+        let Consumer { name, broker, private_queue, .. } = &self.consumer;
         let failover = FailoverConnector::new(dialer, broker, name, watch.endpoint_health());
 
         let copies = OwnCopies::new(name, self.delivery.replays.clone(), self.clock.clone());
         let (subscribers, observer) = self.create_subscribers(&failover, &copies, watch.catch_up_pacer());
-        let mut lanes = Vec::new();
-        for subscriber in subscribers {
-            lanes.push(self.consume_lane(subscriber, network, watch, stop));
-        }
+        let consume_lane = |subscriber, watch: LinkWatch, stop| {
+            let connector = self.database_connector(network, &watch);
+            async move { connector.run_send_job(LaneConsumer { subscriber, watch, stop }).await }
+        };
+        let lanes = subscribers
+            .iter()
+            .map(|subscriber| consume_lane(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
+        let lanes: Vec<_> = lanes.collect();
         let consume = async {
             observer.wait_for_first_replies().await;
-            join_all(lanes).await;
+            let named = subscribers[0].clone();
+            let private =
+                consume_private_queue(named, private_queue.as_deref(), &observer, watch, stop, consume_lane);
+            tokio::join!(biased; private, join_all(lanes));
         };
 
         tokio::select! {
@@ -201,6 +209,7 @@ impl ConsumerTask {
             ReaderDeliveryObserver::new(
                 &consumer.from,
                 &consumer.broker,
+                consumer.private_queue.as_deref(),
                 ReaderDedupStrategy::Consumer(written_batches.clone()),
                 intake.clone(),
                 peers.clone(),
@@ -222,19 +231,6 @@ impl ConsumerTask {
             subscriber.catch_up_pacer = pacer.clone();
         }
         (subscribers, observer)
-    }
-
-    async fn consume_lane(
-        &self,
-        subscriber: SubscriptionConnector,
-        network: &Arc<dyn GraphiteSocketConnector>,
-        watch: &LinkWatch,
-        stop: &CancellationToken,
-    ) {
-        let watch = subscriber.lane_watch(watch);
-        self.database_connector(network, &watch)
-            .run_send_job(LaneConsumer { subscriber, watch, stop: stop.clone() })
-            .await;
     }
 
     fn database_connector(

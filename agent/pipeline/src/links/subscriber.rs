@@ -1,5 +1,6 @@
 //! Connects to a broker or an agent, and subscribes to a queue.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,7 +10,7 @@ use forwarder::source::subscription::{
     UNACKED_MESSAGE_TIMEOUT,
 };
 use forwarder::stomp::{StompClientConnection, StompConnectError, UpstreamSessionError};
-use forwarder::{Connect, Lane, LinkPacer, LinkWatch, PacedSource, wire};
+use forwarder::{Connect, Lane, LinkPacer, LinkWatch, PacedSource, SourceError, wire};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use topology::model::LinkPacing;
@@ -23,7 +24,11 @@ pub(crate) const MAX_PREFETCH: u16 = 16 * 1024;
 /// The approximate number of lines in the largest message of a link that is not paced by its readers.
 const LINES_PER_FULL_MESSAGE: u64 = 3000;
 
+/// Is called once the broker has accepted a subscription, or with the error with which it has refused it.
+pub(crate) type SubscribeResponseCallback = Arc<dyn Fn(Result<(), String>) + Send + Sync>;
+
 /// Connects to a broker or an agent and subscribes to a queue.
+#[derive(Clone)]
 pub(crate) struct SubscriptionConnector {
     upstream: FailoverConnector,
     settings: SubscriptionSettings,
@@ -36,6 +41,7 @@ pub(crate) struct SubscriptionConnector {
     pacer: LinkPacer,
     /// Limits nothing, unless the subscriber leads to Graphite.
     pub(crate) catch_up_pacer: CatchUpPacer,
+    on_response: Option<SubscribeResponseCallback>,
 }
 
 impl SubscriptionConnector {
@@ -54,6 +60,7 @@ impl SubscriptionConnector {
             lane: Lane::Fresh,
             pacer: LinkPacer::new(None),
             catch_up_pacer: CatchUpPacer::default(),
+            on_response: None,
         }
     }
 
@@ -89,6 +96,20 @@ impl SubscriptionConnector {
         subscribers
     }
 
+    /// Returns a subscriber for the private `queue` that shares this one's rate limit. A refusal only closes its source.
+    pub(crate) fn for_private_queue(&self, queue: &str, on_response: SubscribeResponseCallback) -> Self {
+        let mut subscriber = Self {
+            was_rejected: Arc::default(),
+            on_response: Some(on_response),
+            ..self.clone()
+        };
+
+        subscriber.settings.queue = queue.to_owned();
+        let receipt_header = ("receipt".to_owned(), "subscribed".to_owned());
+        subscriber.settings.subscribe_headers.push(receipt_header);
+        subscriber
+    }
+
     /// The link's watch for this subscriber.
     pub(crate) fn lane_watch(&self, link: &LinkWatch) -> LinkWatch {
         if self.lane == Lane::Fresh {
@@ -102,7 +123,7 @@ impl SubscriptionConnector {
     fn subscribe(
         &mut self,
         connection: StompClientConnection,
-    ) -> (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>) {
+    ) -> (PacedSource<StompSubscription>, BoxFuture<'static, SourceError>) {
         let mut settings = self.settings.clone();
         if let Some(safe_prefetch) = self.overrun.safe_prefetch() {
             settings.prefetch = settings.prefetch.min(safe_prefetch);
@@ -113,11 +134,29 @@ impl SubscriptionConnector {
         self.overrun = subscription.prefetch_overrun_handle();
 
         let was_rejected = Arc::clone(&self.was_rejected);
+        let acceptance = subscription.acceptance_token();
+        let on_response = self.on_response.clone();
         let run_driver = async move {
-            let exit = driver.run().await;
-            let is_error_frame = matches!(exit, SubscriptionExit::Stomp(UpstreamSessionError::ErrorFrame(_)));
-            was_rejected.store(is_error_frame, Ordering::Relaxed);
-            exit
+            let mut running = pin!(driver.run());
+            let exit = tokio::select! {
+                biased;
+                () = acceptance.cancelled() => {
+                    if let Some(on_response) = &on_response {
+                        on_response(Ok(()));
+                    }
+                    running.await
+                }
+                exit = &mut running => exit,
+            };
+
+            if let SubscriptionExit::Stomp(UpstreamSessionError::ErrorFrame(error)) = &exit {
+                if let Some(on_response) = on_response.filter(|_| !acceptance.is_cancelled()) {
+                    on_response(Err(error.clone()));
+                    return SourceError::Closed;
+                }
+                was_rejected.store(true, Ordering::Relaxed);
+            }
+            exit.into()
         };
         (PacedSource::new(subscription, self.lane, self.pacer.clone()), run_driver.boxed())
     }
@@ -138,7 +177,7 @@ fn prefetch_for_rate(max_rate: Option<u32>, default_prefetch: u16) -> u16 {
 }
 
 impl Connect for SubscriptionConnector {
-    type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SubscriptionExit>);
+    type Session = (PacedSource<StompSubscription>, BoxFuture<'static, SourceError>);
     type Error = StompConnectError;
 
     async fn connect(&mut self) -> Result<Self::Session, StompConnectError> {
@@ -255,7 +294,7 @@ mod tests {
             .await
             .unwrap();
         let (_subscription, driver) = session.unwrap();
-        assert!(matches!(driver.await, SubscriptionExit::Stomp(UpstreamSessionError::ErrorFrame(_))));
+        assert!(matches!(driver.await, SourceError::Upstream(..)));
 
         tokio::select! {
             (session, _) = async { tokio::join!(subscriber.connect(), accept_session(&second)) } => assert!(session.is_ok()),

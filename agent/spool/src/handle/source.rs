@@ -146,9 +146,6 @@ impl Source for SpoolSource {
             if config.awaits_acks && mode == LinkMode::EndToEnd {
                 return self.end_lease(lease, DeliveryOutcome::Retained(send_seq, lane));
             }
-            if config.awaits_acks && mode != LinkMode::Denied && config.hold.is_some() {
-                return self.end_lease(lease, DeliveryOutcome::Provisional(send_seq, lane));
-            }
 
             self.handle
                 .pending

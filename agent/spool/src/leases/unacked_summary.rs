@@ -3,15 +3,13 @@
 use forwarder::Lane;
 use forwarder::wire::SendSeq;
 
-use crate::retention::ledger::{AckFindings, LinkCondition};
+use crate::retention::ledger::LinkCondition;
 
 /// A summary of a link's unacknowledged messages. The spool updates it once per second.
 #[derive(Debug, Clone, Default)]
 pub struct UnackedSummary {
     /// Set by the link.
     pub(crate) condition: LinkCondition,
-    /// The findings that the link has not taken yet.
-    pub(crate) findings: AckFindings,
     /// The oldest unacknowledged message of each run.
     pub oldest: Vec<SendSeq>,
     /// The lanes that have unacknowledged messages.

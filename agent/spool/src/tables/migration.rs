@@ -26,7 +26,7 @@ enum SchemaVersion {
     V4,
     /// Version 5, which lacks only the table `bucket`.
     V5,
-    /// [`VERSION`], and version 6, which has the same tables and no provisional deliveries.
+    /// [`VERSION`], and version 6, which has the same tables.
     Current,
 }
 

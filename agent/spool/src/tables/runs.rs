@@ -1,6 +1,5 @@
 //! The `run` table. Unacknowledged deliveries refer to it, which keeps their rows narrow.
 
-use forwarder::crc::crc32c;
 use forwarder::{Epoch, Lane};
 use rusqlite::{Connection, OptionalExtension};
 
@@ -13,12 +12,11 @@ const RETAINED_RECENT_ROWS: i64 = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LinkRunRowId(pub(super) i64);
 
-/// Finds or adds the row for the messages that `run` sends to the broker's `queue` in `lane`.
+/// Finds or adds the row for the messages that `run` sends in `lane`.
 pub(crate) fn find_or_insert(
     tx: &Connection,
     run: Epoch,
     lane: Lane,
-    queue: &str,
 ) -> Result<LinkRunRowId, rusqlite::Error> {
     let mut select =
         tx.prepare_cached("SELECT id FROM run WHERE epoch = ?1 AND lane = ?2 ORDER BY id DESC")?;
@@ -29,15 +27,8 @@ pub(crate) fn find_or_insert(
         return Ok(LinkRunRowId(id));
     }
 
-    let insert = "INSERT INTO run (epoch, lane, destination) VALUES (?1, ?2, ?3)";
-    tx.execute(insert, (run.0, lane as usize, crc32c(queue.as_bytes())))?;
+    tx.execute("INSERT INTO run (epoch, lane) VALUES (?1, ?2)", (run.0, lane as usize))?;
     Ok(LinkRunRowId(tx.last_insert_rowid()))
-}
-
-/// Whether the messages of `run` went to the broker's `queue`.
-pub(crate) fn was_sent_to(db: &Connection, run: Epoch, queue: &str) -> Result<bool, rusqlite::Error> {
-    let mut select = db.prepare_cached("SELECT 1 FROM run WHERE epoch = ?1 AND destination = ?2")?;
-    select.exists((run.0, crc32c(queue.as_bytes())))
 }
 
 /// All stored runs.

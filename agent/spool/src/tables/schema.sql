@@ -63,8 +63,8 @@ CREATE TABLE delivery (
     reason       TEXT,             -- why it is set aside
     confirmed_ms INTEGER,          -- the latest receipt or end-to-end acknowledgement, to about a second
     sent_ms      INTEGER,          -- the first receipt, if that is not `confirmed_ms`
-    run          INTEGER,          -- run.id and send sequence number of the message, until a reader acknowledges it.
-    number       INTEGER,          -- A held row has them if it was sent in a fallback, and may yet have to be resent
+    run          INTEGER,          -- run.id and send sequence number of the message, until a reader acknowledges it
+    number       INTEGER,
     resends      INTEGER,          -- how often the broker has lost it
     requeued_ms  INTEGER,          -- when any replay last queued it
     replayed_ms  INTEGER,          -- when `spool replay` last queued it
@@ -206,7 +206,7 @@ CREATE TABLE run (
     id          INTEGER PRIMARY KEY,
     epoch       BLOB,
     lane        INTEGER,
-    destination INTEGER -- CRC32C of the broker queue's name
+    destination INTEGER -- unused
 ) STRICT;
 
 -- Unacknowledged messages whose batches were evicted on overflow. The broker has the only copy.

@@ -1,11 +1,10 @@
 //! The deliveries that a broker has confirmed, and that are waiting for an end-to-end acknowledgement.
-//! They are either unacknowledged, or provisional: held, but still with the number of their message.
 
 use std::ops::RangeInclusive;
 
 use forwarder::wire::SendSeq;
-use forwarder::{Epoch, Lane, TimeRange, WallTime};
-use rusqlite::{Connection, OptionalExtension, Row};
+use forwarder::{Epoch, Lane, WallTime};
+use rusqlite::{Connection, Row};
 
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::tables::runs::LinkRunRowId;
@@ -21,18 +20,9 @@ pub(crate) struct UnacknowledgedBatch {
     /// How often the batch has been resent.
     pub(crate) resends: u32,
     pub(crate) confirmed_at: WallTime,
-    pub(crate) is_provisional: bool,
 }
 
 impl UnacknowledgedBatch {
-    pub(crate) fn state(&self) -> BatchDeliveryState {
-        if self.is_provisional {
-            BatchDeliveryState::Held
-        } else {
-            BatchDeliveryState::Unacknowledged
-        }
-    }
-
     /// Reads the columns `batch`, `run`, `epoch`, `number`, `lane`, `resends` and `confirmed_ms`.
     pub(super) fn from_row(row: &Row<'_>) -> Result<Self, rusqlite::Error> {
         let is_fresh = row.get::<_, usize>(4)? == Lane::Fresh as usize;
@@ -43,7 +33,6 @@ impl UnacknowledgedBatch {
             lane: if is_fresh { Lane::Fresh } else { Lane::Backlog },
             resends: row.get(5)?,
             confirmed_at: WallTime(row.get(6)?),
-            is_provisional: false,
         })
     }
 }
@@ -54,25 +43,23 @@ pub(crate) fn mark_sent(
     link: LinkRowId,
     state: BatchDeliveryState,
     rows: &RangeInclusive<BatchRowId>,
-    new_state: BatchDeliveryState,
     run: LinkRunRowId,
     number: u64,
 ) -> Result<usize, rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery
-         SET state = ?7, reason = NULL, run = ?5, number = ?6,
+         SET state = " UNACKNOWLEDGED ", reason = NULL, run = ?5, number = ?6,
              confirmed_ms = coalesce((SELECT confirmed_ms FROM link WHERE id = ?1), 0)
          WHERE link = ?1 AND state = ?2 AND batch BETWEEN ?3 AND ?4"
     );
     tx.prepare_cached(sql)?
-        .execute((link, state, rows.start(), rows.end(), run.0, number, new_state))
+        .execute((link, state, rows.start(), rows.end(), run.0, number))
 }
 
 /// Turns batch `id`, which a reader has acknowledged at `now`, into a held batch.
 pub(crate) fn mark_held(
     tx: &Connection,
     link: LinkRowId,
-    state: BatchDeliveryState,
     id: BatchRowId,
     now: WallTime,
 ) -> Result<(), rusqlite::Error> {
@@ -80,26 +67,21 @@ pub(crate) fn mark_held(
         "UPDATE delivery
          SET state = " HELD ", sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = ?3,
              run = NULL, number = NULL, resends = NULL
-         WHERE link = ?1 AND state = ?4 AND batch = ?2"
+         WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch = ?2"
     );
-    tx.prepare_cached(sql)?.execute((link, id, now.0, state))?;
+    tx.prepare_cached(sql)?.execute((link, id, now.0))?;
     Ok(())
 }
 
 /// Returns batch `id` to the backlog.
-pub(crate) fn requeue(
-    tx: &Connection,
-    link: LinkRowId,
-    state: BatchDeliveryState,
-    id: BatchRowId,
-) -> Result<(), rusqlite::Error> {
+pub(crate) fn requeue(tx: &Connection, link: LinkRowId, id: BatchRowId) -> Result<(), rusqlite::Error> {
     let sql = sql!(
         "UPDATE delivery
          SET state = " WAITING ", sent_ms = coalesce(sent_ms, confirmed_ms), confirmed_ms = NULL,
              run = NULL, number = NULL, resends = coalesce(resends, 0) + 1
-         WHERE link = ?1 AND state = ?3 AND batch = ?2"
+         WHERE link = ?1 AND state = " UNACKNOWLEDGED " AND batch = ?2"
     );
-    tx.prepare_cached(sql)?.execute((link, id, state))?;
+    tx.prepare_cached(sql)?.execute((link, id))?;
     Ok(())
 }
 
@@ -121,41 +103,6 @@ pub(crate) fn find(
     batches.take(limit).collect()
 }
 
-/// Up to `limit` provisional batches among `rows`, oldest first.
-pub(crate) fn find_provisional(
-    db: &Connection,
-    link: LinkRowId,
-    rows: &RangeInclusive<BatchRowId>,
-    limit: usize,
-) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
-    let sql = sql!(
-        "SELECT batch, run, epoch, number, lane, coalesce(resends, 0), confirmed_ms
-         FROM delivery CROSS JOIN run ON run.id = delivery.run
-         WHERE link = ?1 AND state = " HELD " AND batch BETWEEN ?2 AND ?3 ORDER BY batch"
-    );
-    let mut statement = db.prepare_cached(sql)?;
-    let batches = statement.query_map((link, rows.start(), rows.end()), |row| {
-        Ok(UnacknowledgedBatch { is_provisional: true, ..UnacknowledgedBatch::from_row(row)? })
-    })?;
-    batches.take(limit).collect()
-}
-
-/// When the provisional batches among `rows` were accepted. `None` if there are none.
-pub(crate) fn provisional_accept_times(
-    db: &Connection,
-    link: LinkRowId,
-    rows: &RangeInclusive<BatchRowId>,
-) -> Result<Option<TimeRange>, rusqlite::Error> {
-    let sql = sql!(
-        "SELECT min(accepted_first_ms), max(accepted_last_ms)
-         FROM delivery CROSS JOIN run ON run.id = delivery.run CROSS JOIN batch ON batch.id = delivery.batch
-         WHERE link = ?1 AND state = " HELD " AND delivery.batch BETWEEN ?2 AND ?3 HAVING count(*) > 0"
-    );
-    db.prepare_cached(sql)?
-        .query_row((link, rows.start(), rows.end()), |row| Ok(TimeRange::from_ms(row.get(0)?, row.get(1)?)))
-        .optional()
-}
-
 /// The batches among `rows` that are waiting for the acknowledgement of message `send_seq`.
 pub(crate) fn find_by_send_seq(
     db: &Connection,
@@ -164,7 +111,28 @@ pub(crate) fn find_by_send_seq(
     send_seq: SendSeq,
 ) -> Result<Vec<UnacknowledgedBatch>, rusqlite::Error> {
     let mut batches = find(db, link, rows, usize::MAX)?;
-    batches.extend(find_provisional(db, link, rows, usize::MAX)?);
     batches.retain(|batch| batch.send_seq == send_seq);
     Ok(batches)
+}
+
+/// The messages that held batches name. Only 0.7.0 has written such rows.
+pub(crate) fn find_provisional_messages(
+    db: &Connection,
+) -> Result<Vec<(LinkRowId, SendSeq)>, rusqlite::Error> {
+    let sql = sql!(
+        "SELECT DISTINCT link, epoch, number FROM link CROSS JOIN delivery CROSS JOIN run ON run.id = delivery.run
+         WHERE link = link.id AND state = " HELD
+    );
+    db.prepare(sql)?
+        .query_map([], |row| Ok((row.get(0)?, SendSeq { run: Epoch(row.get(1)?), number: row.get(2)? })))?
+        .collect()
+}
+
+/// Turns the batches of [`find_provisional_messages`] into ordinary held batches.
+pub(crate) fn forget_provisional_messages(tx: &Connection) -> Result<(), rusqlite::Error> {
+    tx.execute(
+        sql!("UPDATE delivery SET run = NULL, number = NULL WHERE run IS NOT NULL AND state = " HELD),
+        [],
+    )?;
+    Ok(())
 }

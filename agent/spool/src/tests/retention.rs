@@ -119,26 +119,36 @@ async fn resends_back_off_across_restarts_and_never_end() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_provisional_batch_is_resent_however_many_runs_have_followed() {
+#[test]
+fn the_provisional_batches_of_the_previous_release_are_held_and_left_to_the_readers() {
     let dir = tempfile::tempdir().unwrap();
     let config = || with_hold(with_end_to_end_acks(one_link_config(dir.path())));
 
     let mut spool = Spool::open(config(), WallTime(0)).unwrap();
     append_text(&mut spool, "m 1 1\n");
-    let outcome = DeliveryOutcome::Provisional(SendSeq { run: RUN_EPOCH, number: 1 }, Lane::Fresh);
-    for lease in spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap() {
-        finish_lease(&mut spool, LINK, lease.first, &outcome);
-    }
-    for run in 0..300_u128 {
-        crate::tables::runs::find_or_insert(&spool.db, Epoch(run.to_le_bytes()), Lane::Fresh, "q").unwrap();
-    }
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
+    crate::tables::runs::find_or_insert(&spool.db, RUN_EPOCH, Lane::Fresh).unwrap();
+    spool
+        .db
+        .execute("UPDATE delivery SET run = 1, number = 5", [])
+        .unwrap();
     drop(spool);
 
     let mut spool = Spool::open(config(), WallTime(0)).unwrap();
+    let queues = ["eu /queue/graphite".to_owned()];
     assert_eq!(line_counts(&spool), [0, 0, 1, 0]);
-    receive_replies(&mut spool, &arrival_reply(Lane::Fresh, 2), 60).await;
-    assert_eq!(line_counts(&spool), [1, 0, 0, 0]);
+    assert_eq!(spool.send_seqs_and_delivered_lines("eu", &queues).unwrap().0, send_seqs(5..=5));
+
+    spool.forget_send_seqs(&queues[0]).unwrap();
+    drop(spool);
+    let spool = Spool::open(config(), WallTime(0)).unwrap();
+    assert!(
+        spool
+            .send_seqs_and_delivered_lines("eu", &queues)
+            .unwrap()
+            .0
+            .is_empty()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,10 +197,8 @@ async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_elsewhere() {
-    for (queue, queued_lines, issued_seqs) in
-        [(Some("eu /queue/graphite"), 0, 3), (Some("other /queue/graphite"), 3, 0), (None, 3, 0)]
-    {
+async fn a_link_without_acks_resends_its_unacknowledged_messages() {
+    for queue in [Some("eu /queue/graphite"), Some("other /queue/graphite"), None] {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = spool_with_sent_messages(with_end_to_end_acks(one_link_config(dir.path())), 3);
 
@@ -199,15 +207,7 @@ async fn a_link_without_acks_leaves_its_messages_to_the_readers_or_sends_them_el
         spool.reconfigure(new_config, &[]).unwrap();
         receive_replies(&mut spool, &ReaderAckReport::default(), 2).await;
 
-        assert_eq!(line_counts(&spool), [queued_lines, 0, 0, 0]);
-        assert_eq!(
-            spool
-                .send_seqs_and_delivered_lines("eu", &["eu /queue/graphite".to_owned()])
-                .unwrap()
-                .0
-                .count(),
-            issued_seqs
-        );
+        assert_eq!(line_counts(&spool), [3, 0, 0, 0]);
     }
 }
 

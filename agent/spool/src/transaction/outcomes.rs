@@ -8,7 +8,7 @@ use forwarder::wire::SendSeq;
 use forwarder::{Lane, TimeRange, WallTime};
 
 use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideBatchEvent, SpoolTransaction};
-use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
+use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
 use crate::tables::seen::SeqSetName;
@@ -105,9 +105,7 @@ impl SpoolTransaction<'_> {
         }
 
         let is_rejected = match outcome {
-            DeliveryOutcome::Delivered | DeliveryOutcome::Retained(..) | DeliveryOutcome::Provisional(..) => {
-                false
-            }
+            DeliveryOutcome::Delivered | DeliveryOutcome::Retained(..) => false,
             DeliveryOutcome::SetAside(_) => true,
             DeliveryOutcome::PartiallyAccepted { rejected_lines, reason } => {
                 return self.apply_partial_acceptance(link, rows, rejected_lines, reason);
@@ -129,7 +127,7 @@ impl SpoolTransaction<'_> {
         }
 
         let link_id = self.links[link].id;
-        if let DeliveryOutcome::Retained(send_seq, _) | DeliveryOutcome::Provisional(send_seq, _) = *outcome {
+        if let DeliveryOutcome::Retained(send_seq, _) = *outcome {
             for batch in unacknowledged::find_by_send_seq(self.tx, link_id, &rows, send_seq)? {
                 self.effects.unacked_changes.added.push((link_id, batch));
             }
@@ -157,12 +155,7 @@ impl SpoolTransaction<'_> {
             DeliveryOutcome::Delivered | DeliveryOutcome::PartiallyAccepted { .. } => {
                 self.mark_delivered(link, state, rows)
             }
-            DeliveryOutcome::Retained(send_seq, lane) => {
-                self.mark_sent(link, state, rows, Unacknowledged, *send_seq, *lane)
-            }
-            DeliveryOutcome::Provisional(send_seq, lane) => {
-                self.mark_sent(link, state, rows, Held, *send_seq, *lane)
-            }
+            DeliveryOutcome::Retained(send_seq, lane) => self.mark_sent(link, state, rows, *send_seq, *lane),
             DeliveryOutcome::SetAside(reason) => self.mark_set_aside(link, state, rows, reason),
         }
     }
@@ -193,24 +186,21 @@ impl SpoolTransaction<'_> {
         Ok(count)
     }
 
-    /// Moves the `rows` that are in `state` to `new_state`, in which they await the acknowledgement of message
-    /// `send_seq`. Returns their count.
+    /// Lets the `rows` that are in `state` await the acknowledgement of message `send_seq`. Returns their count.
     fn mark_sent(
         &mut self,
         link: LinkIndex,
         state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
-        new_state: BatchDeliveryState,
         send_seq: SendSeq,
         lane: Lane,
     ) -> Result<usize, rusqlite::Error> {
         let name = &self.config.links[link].name;
-        self.record_confirmed_rows(link, state, rows, Some(TallyAccount::from_state(new_state)))?;
+        self.record_confirmed_rows(link, state, rows, Some(TallyAccount::Unacknowledged))?;
         tracing::debug!(first = %rows.start(), last = %rows.end(), link = name, "batches await an acknowledgement");
 
-        let queue = self.config.links[link].broker_queue.as_deref().unwrap_or_default();
-        let run = runs::find_or_insert(self.tx, send_seq.run, lane, queue)?;
-        unacknowledged::mark_sent(self.tx, self.links[link].id, state, rows, new_state, run, send_seq.number)
+        let run = runs::find_or_insert(self.tx, send_seq.run, lane)?;
+        unacknowledged::mark_sent(self.tx, self.links[link].id, state, rows, run, send_seq.number)
     }
 
     /// Sets the `rows` that are in `state` aside. Returns their count.

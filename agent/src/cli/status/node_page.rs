@@ -148,7 +148,7 @@ fn mode_cell(link: &LinkStatusView, report: Option<&SpoolLinkReport>, status: &N
     let is_to_broker = link.next_hops.iter().any(NextHopDetails::is_broker);
     match status.acks.modes.get(&link.name) {
         Some(LinkMode::EndToEnd) => TableCell::text(LinkMode::EndToEnd.to_string()),
-        Some(fallback) => TableCell::text(format!("broker ({fallback})")),
+        Some(mode) => TableCell::text(format!("broker ({mode})")),
         None if is_to_broker && report.is_some() => TableCell::text("broker"),
         None => TableCell::default(),
     }

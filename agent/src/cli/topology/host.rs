@@ -1,5 +1,7 @@
 //! `packetboat topology check --node`: preflight checks for running a node on this host. Verifies that the node can
-//! read its files, bind its ports, write its spool, log in to its upstreams, use their reply queues and query graphite-web.
+//! read its files, bind its ports, write its spool, log in to its upstreams, use their queues and query graphite-web.
+
+mod private_queues;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -90,6 +92,7 @@ pub(in crate::cli) fn collect_check_outcomes(
     let mut all_checks = build_host_checks(node, replaced_pid);
     all_checks.extend(build_graphite_web_checks(node));
     all_checks.extend(build_reply_queue_checks(mesh, node));
+    all_checks.extend(private_queues::build_checks(mesh, node));
     all_checks.extend(build_sender_verification_checks(mesh, node));
 
     let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
@@ -119,6 +122,8 @@ pub(in crate::cli) enum CheckKind {
     GraphiteWeb,
     #[strum(serialize = "reply queue")]
     ReplyQueue,
+    #[strum(serialize = "data queue")]
+    PrivateQueue,
     #[strum(serialize = "senders")]
     SenderVerification,
 }

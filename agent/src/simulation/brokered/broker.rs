@@ -22,6 +22,7 @@ use crate::simulation::network::SimulatedNetwork;
 use crate::simulation::spawn_detached;
 
 const DATA_QUEUE: &str = "/queue/graphite";
+const PRIVATE_QUEUE: &str = "/queue/packetboat.acks.data.sim.graphite";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// A broker with heartbeats closes a session that is silent for this long.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,11 +42,15 @@ pub(super) struct BrokerBehaviour {
     pub(super) ttl: Option<Duration>,
     /// The percentage of messages that go to a subscriber that never replies.
     pub(super) stolen_percent: u8,
-    /// Whether a program that reads only text, and never replies, takes its turn among the subscribers.
+    /// If set, every message of the metrics queues whose number is a multiple of this gets lost.
+    pub(super) loss_interval: Option<u64>,
+    /// Whether a program that reads only text, and never replies, takes its turn on the named queue.
     pub(super) has_foreign_reader: bool,
     pub(super) lost_replies_percent: u8,
-    /// The nodes that may not use the reply queues.
+    /// The nodes that may use neither the reply queues nor the private queue.
     pub(super) forbidden_nodes: BTreeSet<String>,
+    /// The nodes that may use the reply queues, but not the private queue.
+    pub(super) nodes_without_private_queue: BTreeSet<String>,
     /// The agent for whose reply queue there are no receipts, as in RabbitMQ 4.4 if the queue does not exist.
     pub(super) without_reply_queue: Option<&'static str>,
 }
@@ -76,6 +81,7 @@ pub(super) struct SimulatedBroker {
     /// In the order of their next turn.
     subscriptions: VecDeque<SimulatedSubscription>,
     last_message_id: u64,
+    published_messages: u64,
 }
 
 #[derive(Clone)]
@@ -182,11 +188,9 @@ impl BrokerFrame {
 impl SimulatedBroker {
     /// The number of metrics that are waiting for a subscriber.
     pub(super) fn queued_lines(&self) -> usize {
-        let Some(queue) = self.queues.get(DATA_QUEUE) else {
-            return 0;
-        };
-        queue
-            .iter()
+        self.queues
+            .values()
+            .flatten()
             .filter_map(|message| message.header("packetboat-count").parse::<usize>().ok())
             .sum()
     }
@@ -236,9 +240,15 @@ impl SimulatedBroker {
         self.close_sessions(|session| session.node == node);
     }
 
-    /// Takes the reply queues away from `node`. Its sessions end, because a broker checks a subscription only once.
+    /// Takes the reply queues and the private queue away from `node`. Its sessions end, because a broker checks a subscription only once.
     pub(super) fn forbid_replies(&mut self, node: &str) {
         self.behaviour.forbidden_nodes.insert(node.to_owned());
+        self.close_sessions(|session| session.node == node);
+    }
+
+    /// Like [`Self::forbid_replies`], for the private queue alone.
+    pub(super) fn forbid_private_queue(&mut self, node: &str) {
+        self.behaviour.nodes_without_private_queue.insert(node.to_owned());
         self.close_sessions(|session| session.node == node);
     }
 
@@ -290,7 +300,7 @@ impl SimulatedBroker {
 
         for mut message in unacked_messages.into_values().rev() {
             message.redeliveries += 1;
-            if message.header("destination") == DATA_QUEUE {
+            if [DATA_QUEUE, PRIVATE_QUEUE].contains(&message.header("destination")) {
                 self.max_redeliveries = self.max_redeliveries.max(message.redeliveries);
             }
 
@@ -315,8 +325,11 @@ impl SimulatedBroker {
         let receipt = frame.headers.remove("receipt");
 
         let destination = frame.header("destination");
-        let is_reply = destination.contains(".acks.");
-        let is_forbidden = is_reply && self.behaviour.forbidden_nodes.contains(&session.node);
+        let is_private = destination == PRIVATE_QUEUE;
+        let is_reply = destination.contains(".acks.") && !is_private;
+        let is_forbidden = ((is_reply || is_private)
+            && self.behaviour.forbidden_nodes.contains(&session.node))
+            || (is_private && self.behaviour.nodes_without_private_queue.contains(&session.node));
         let is_queue_missing = self
             .behaviour
             .without_reply_queue
@@ -375,9 +388,19 @@ impl SimulatedBroker {
             return;
         }
 
+        if !is_reply {
+            self.published_messages += 1;
+            if behaviour
+                .loss_interval
+                .is_some_and(|interval| self.published_messages.is_multiple_of(interval))
+            {
+                return;
+            }
+        }
+
         let is_reader =
             |subscription: &&SimulatedSubscription| subscription.request.header("destination") == DATA_QUEUE;
-        if !is_reply
+        if message.header("destination") == DATA_QUEUE
             && behaviour.has_foreign_reader
             && fastrand::usize(..=self.subscriptions.iter().filter(is_reader).count()) == 0
         {

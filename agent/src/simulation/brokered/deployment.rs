@@ -92,6 +92,13 @@ pub(super) struct SimulatedDeployment {
 
 impl SimulatedDeployment {
     pub(super) async fn start(settings: DeploymentSettings) -> Self {
+        let mut deployment = Self::new(settings);
+        deployment.start_nodes().await;
+        deployment
+    }
+
+    /// Creates a deployment in which no node has run yet.
+    pub(super) fn new(settings: DeploymentSettings) -> Self {
         let dir = create_spool_dir();
         let now_ms = Arc::new(AtomicI64::new(START_TIME_MS));
         let graphite = SimulatedNetwork::start(&Scenario {
@@ -124,7 +131,7 @@ impl SimulatedDeployment {
             hosts.insert(name, host);
         }
 
-        let mut deployment = Self {
+        Self {
             has_always_had_acks: settings.has_acks && !settings.is_negotiated,
             settings,
             graphite,
@@ -139,9 +146,7 @@ impl SimulatedDeployment {
             started_at: Instant::now(),
             elapsed_seconds: 0,
             _dir: dir,
-        };
-        deployment.start_nodes().await;
-        deployment
+        }
     }
 
     fn topology(&self) -> Mesh {
@@ -200,9 +205,13 @@ impl SimulatedDeployment {
 
     /// Starts the nodes that are not running.
     pub(super) async fn start_nodes(&mut self) {
+        self.start_some_nodes(&NODES).await;
+    }
+
+    pub(super) async fn start_some_nodes(&mut self, names: &[&str]) {
         let mesh = self.topology();
         for (name, host) in &self.hosts {
-            if !self.running_nodes.contains_key(name) {
+            if names.contains(name) && !self.running_nodes.contains_key(name) {
                 let node = Box::pin(SimulatedNode::start(host, host.node_setup(&mesh))).await;
                 self.running_nodes.insert(name, node);
             }
@@ -296,6 +305,12 @@ impl SimulatedDeployment {
         let numbers = self.accepted_lines..self.accepted_lines + lines;
         self.accepted_lines = numbers.end;
         self.broker().publish_lines(numbers.map(numbered_line).collect());
+    }
+
+    /// The number of running sites that send to the private queue.
+    pub(super) fn private_link_count(&self) -> usize {
+        let sites = SITES.iter().filter_map(|site| self.running_nodes.get(site));
+        sites.map(|node| node.delivery.acks.view().private_links.len()).sum()
     }
 
     /// The mode of each running site.

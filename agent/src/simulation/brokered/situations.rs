@@ -205,7 +205,7 @@ fn a_foreign_subscriber_causes_resends_until_everything_has_arrived() {
 fn the_mode_changes_node_by_node_without_duplicates() {
     simulate(settings_without_acks(), async |mesh| {
         for (has_acks, order) in
-            [(true, [0, 2, 1, 3]), (false, [0, 1, 2, 3]), (true, [2, 3, 0, 1]), (false, [3, 2, 1, 0])]
+            [(true, [0, 2, 1, 3]), (false, [2, 0, 3, 1]), (true, [2, 3, 0, 1]), (false, [3, 2, 1, 0])]
         {
             mesh.settings.has_acks = has_acks;
             for node in order {
@@ -216,6 +216,18 @@ fn the_mode_changes_node_by_node_without_duplicates() {
 
         mesh.drain_and_verify(60).await;
         assert_eq!((mesh.resent_lines().await, mesh.duplicates()), (0, 0));
+    });
+}
+
+#[test]
+fn metrics_wait_for_their_site_if_the_consumers_stop_reading_the_private_queue_first() {
+    simulate(DeploymentSettings { is_negotiated: true, ..settings_without_acks() }, async |mesh| {
+        mesh.settings.is_negotiated = false;
+        for node in NODES {
+            mesh.reload_node(node).await;
+            mesh.run_for_seconds(30).await;
+        }
+        mesh.drain_and_verify(60).await;
     });
 }
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
-use pipeline::delivery::{ReplyQueueDirection, ReplyQueueRejection, reply_queue_remedy};
+use pipeline::delivery::{
+    ReplyQueueDirection, ReplyQueueRejection, private_queue_remedy, reply_queue_remedy,
+};
 use spool::{LinkMode, SpoolLinkReport};
 
 use super::backlog::format_backlog;
@@ -32,49 +34,86 @@ pub(super) fn diagnose_acks(status: &NodeStatus) -> Vec<StatusProblem> {
     for link in &status.links {
         problems.extend(diagnose_blocked_acks(status, link));
     }
+    for (queue, refusal) in &status.acks.private_queue_refusals {
+        problems.push(private_queue_problem(queue, refusal));
+    }
     for link in &status.spool.links {
-        match status.acks.modes.get(&link.name) {
-            Some(&mode) if mode == LinkMode::Shared || mode.has_given_up_on_replies() => {
-                problems.extend(describe_fallback(status, link, mode));
-            }
-            _ => {
-                problems.extend(diagnose_overdue_acks(status, link));
-                problems.extend(diagnose_resends(status, link));
-            }
-        }
+        problems.extend(diagnose_named_queue(status, link));
+        problems.extend(diagnose_overdue_acks(status, link));
+        problems.extend(diagnose_resends(status, link));
     }
     problems
 }
 
-/// Says what a link in `mode` leaves unprotected. A denial is reported for the whole broker instead.
-fn describe_fallback(status: &NodeStatus, link: &SpoolLinkReport, mode: LinkMode) -> Option<StatusProblem> {
-    let readers = status.acks.silent_readers.get(&link.name)?;
-    let readers = format_name_list(readers.iter().map(String::as_str));
+/// A `link` that stays on the named queue because of its readers.
+fn diagnose_named_queue(status: &NodeStatus, link: &SpoolLinkReport) -> Option<StatusProblem> {
+    let mode = *status.acks.modes.get(&link.name)?;
+    let readers = status.acks.readers_without_private_queue.get(&link.name)?;
+    let silent_readers = status.acks.silent_readers.get(&link.name)?;
 
-    let (text, remedy) = match mode {
-        LinkMode::Unanswered | LinkMode::Silent => (
-            format!("no replies from {readers}; what the broker loses is resent only once they reply"),
+    let (severity, text, remedy) = if !readers.is_empty() {
+        let readers = format_name_list(readers.iter().map(String::as_str));
+        let consequence = if mode == LinkMode::EndToEnd {
+            "messages are not compressed"
+        } else {
+            "messages are not compressed, and not resent if the broker loses them"
+        };
+        (
+            Severity::Warning,
+            format!("the private queue is not read by {readers}; {consequence}"),
+            "upgrade them to this release. If they run it, `packetboat status` there names the missing permission",
+        )
+    } else if mode == LinkMode::Negotiating
+        && !silent_readers.is_empty()
+        && has_been_up_for_long(status, link)
+    {
+        let readers = format_name_list(silent_readers.iter().map(String::as_str));
+        (
+            Severity::Info,
+            format!("no replies from {readers} yet; until then, what the broker loses is not resent"),
             "start them, or run `packetboat status` there. To reply through RabbitMQ, their users need \
              '^amq\\.default$' in the write pattern",
-        ),
-        LinkMode::Shared => (
-            "another program shares the queue; single messages that go missing are not resent".to_owned(),
-            "no action is needed. The link returns to end-to-end acknowledgements once that program stops",
-        ),
-        LinkMode::EndToEnd | LinkMode::Negotiating | LinkMode::Denied => return None,
+        )
+    } else {
+        return None;
     };
     Some(StatusProblem::new(
         ProblemKind::LinkFallenBack,
-        Severity::Info,
+        severity,
         link_subject(link),
         text,
         remedy.to_owned(),
     ))
 }
 
+fn has_been_up_for_long(status: &NodeStatus, report: &SpoolLinkReport) -> bool {
+    let mut links = status.links.iter().filter(|link| link.name == report.name);
+    links.any(|link| link.state == LinkState::Up && status.now_ms.since(link.since_ms) >= LATE_AGE)
+}
+
+/// A broker that refuses this node the private `queue`. A sender tries it only if its replies work, so its account was
+/// meant to have acknowledgements. A reader cannot know that, and leaves the warning to the senders.
+fn private_queue_problem(queue: &str, refusal: &ReplyQueueRejection) -> StatusProblem {
+    let ReplyQueueRejection { broker, direction, error } = refusal;
+    let (severity, text) = match direction {
+        ReplyQueueDirection::Send => {
+            (Severity::Warning, "cannot send to the private queue, so metrics go to the named queue")
+        }
+        ReplyQueueDirection::Receive => {
+            (Severity::Info, "cannot read the private queue, so only the named queue is read")
+        }
+    };
+
+    let subject = ProblemSubject::Other(format!("queue {queue} on {broker}"));
+    let error_text = replace_backticks(error);
+    let remedy = format!("{error_text}. {}", private_queue_remedy(error, queue, *direction));
+    StatusProblem::new(ProblemKind::LinkFallenBack, severity, subject, text.to_owned(), remedy)
+}
+
 fn ack_rejection_problem(status: &NodeStatus, rejection: &ReplyQueueRejection) -> StatusProblem {
     let ReplyQueueRejection { broker, direction, error } = rejection;
-    let has_fallback = status.acks.negotiating_brokers.contains(broker);
+    let has_fallback = status.acks.negotiating_brokers.contains(broker)
+        && !status.acks.private_queue_brokers.contains(broker);
     let severity = if has_fallback {
         Severity::Info
     } else {
@@ -134,6 +173,17 @@ fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<
         "no acknowledgements are arriving from {}. Run `packetboat status` there",
         format_name_list(readers.iter().map(String::as_str))
     );
+
+    let view = status.links.iter().find(|view| view.name == link.name);
+    let is_negotiated = status.acks.private_links.contains(&link.name)
+        && view.is_some_and(|view| {
+            view.next_hops
+                .iter()
+                .any(|hop| status.acks.negotiating_brokers.contains(&hop.name))
+        });
+    if is_negotiated {
+        remedy += ". The metrics wait until you start a consumer, or remove the consumers from the topology";
+    }
     if readers
         .iter()
         .any(|reader| status.acks.unheard_readers.contains(reader))
@@ -141,7 +191,6 @@ fn silent_readers_remedy(status: &NodeStatus, link: &SpoolLinkReport) -> Option<
         remedy += ". A consumer needs this agent in its topology";
     }
 
-    let view = status.links.iter().find(|view| view.name == link.name);
     if view.is_some_and(|view| view.next_hops.iter().any(|broker| broker.addresses.len() > 1)) {
         remedy += ". All 'urls' of the broker must belong to one cluster";
     }
@@ -193,9 +242,7 @@ fn diagnose_resends(status: &NodeStatus, link: &SpoolLinkReport) -> Option<Statu
     if is_recurring {
         let text = format!("messages keep leaving the broker unacknowledged; {count} resent");
         let remedy = silent_readers_remedy(status, link).unwrap_or_else(|| {
-            "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat. If other programs \
-             must read it, set neither 'acks' nor 'encoding'"
-                .to_owned()
+            "check the queue for a TTL, a length limit, or a subscriber that is not Packetboat".to_owned()
         });
         return Some(StatusProblem::new(
             ProblemKind::MetricsResent,

@@ -29,9 +29,6 @@ fn drain_problem(status: &NodeStatus, since: WallTime) -> StatusProblem {
         (0, 0) if status.spool.open_bucket_points > 0 => {
             "waiting for the results of open aggregation buckets".to_owned()
         }
-        (0, 0) if status.spool.is_verifying_fallback() => {
-            "waiting for the acknowledgements of what was sent during a fallback".to_owned()
-        }
         (0, 0) => "backlog empty, safe to shut down".to_owned(),
         (0, lines) => format!("{} at the broker still unacknowledged", format_metric_count(lines)),
         (lines, _) => format!("{} still to send", format_metric_count(lines)),

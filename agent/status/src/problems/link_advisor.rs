@@ -302,6 +302,9 @@ impl LinkRemedyAdvisor {
             BrokerErrorKind::NoPermission => {
                 format!("On {host}, grant the link's user this permission in the `security-setting` of broker.xml")
             }
+            BrokerErrorKind::NotAuthorized => {
+                format!("On {host}, grant the link's user this permission in an `authorizationEntry` of activemq.xml")
+            }
             BrokerErrorKind::QueueArgumentsMismatch => {
                 "The queue was created with different headers: correct the broker's `headers` in the topology, or \
                  drain and delete the queue so that the link recreates it"

@@ -1,4 +1,4 @@
-//! Ensures that a link's destination queue exists in RabbitMQ.
+//! Ensures that a link's destination queue exists in RabbitMQ, and tests the permissions on a queue.
 //!
 //! RabbitMQ confirms and then drops a message for a queue that does not exist. It creates the queue for `/queue/NAME`
 //! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare_queue`] and
@@ -6,15 +6,17 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::{CLOSE_TIMEOUT, borrow_headers};
+use super::{ANYCAST_HEADER, CLOSE_TIMEOUT, borrow_headers};
 use crate::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
 use crate::stomp::{StompClientConnection, UpstreamSessionError, error_text};
+use crate::wire;
 
 /// How long to wait for an ERROR after a declaration. RabbitMQ does not respond on success.
 const DECLARATION_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for looking up an `/amq/queue/` destination.
+/// The timeout for a lookup or a permission test.
 const QUEUE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates the queue if it does not exist, without publishing a message. `headers` are the link's SEND headers.
@@ -63,19 +65,58 @@ pub async fn check_queue_exists(
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
 
-    let Ok(response) = timeout(QUEUE_LOOKUP_TIMEOUT, connection.next_frame()).await else {
-        return Err(UpstreamSessionError::Timeout(QUEUE_LOOKUP_TIMEOUT));
-    };
-
-    match response {
+    match wait_for_response(&mut connection).await {
         Err(UpstreamSessionError::ErrorFrame(text)) if error_text::is_queue_not_found(&text) => {
             Ok(QueueExistence::Missing)
         }
         Err(error) if error.classify().kind == LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
             Ok(QueueExistence::Forbidden)
         }
-        Ok(_) | Err(UpstreamSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
+        Ok(()) | Err(UpstreamSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
         Err(error) => Err(error),
+    }
+}
+
+/// Checks that the broker confirms a message for `destination`. The message is an empty watermark, which nodes ignore.
+pub async fn check_may_send(
+    mut connection: StompClientConnection,
+    destination: &str,
+    headers: &[(String, String)],
+) -> Result<(), UpstreamSessionError> {
+    let watermark = wire::encode_watermark_header(b"{}");
+    let probe_headers = [(wire::WATERMARK_HEADER, watermark.as_str()), ("receipt", "sent"), ANYCAST_HEADER];
+    connection.queue_send_frame(destination, borrow_headers(headers).chain(probe_headers), &Bytes::new());
+
+    wait_for_response(&mut connection).await?;
+    connection.close(CLOSE_TIMEOUT).await
+}
+
+/// Checks that the user may subscribe to `destination`, without consuming a message.
+pub async fn check_may_read(
+    mut connection: StompClientConnection,
+    destination: &str,
+    headers: &[(String, String)],
+) -> Result<(), UpstreamSessionError> {
+    // RabbitMQ rejects the offset once it has checked the permissions. The other brokers apply the selector.
+    let probe_headers = [
+        ("x-stream-offset", "next"),
+        ("selector", "1 = 0"),
+        ("subscription-type", "ANYCAST"),
+        ("receipt", "found"),
+    ];
+    connection.subscribe(destination, "found", borrow_headers(headers).chain(probe_headers));
+
+    match wait_for_response(&mut connection).await {
+        Ok(()) => connection.close(CLOSE_TIMEOUT).await,
+        Err(UpstreamSessionError::ErrorFrame(text)) if error_text::is_stream_offset_rejected(&text) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+async fn wait_for_response(connection: &mut StompClientConnection) -> Result<(), UpstreamSessionError> {
+    match timeout(QUEUE_LOOKUP_TIMEOUT, connection.next_frame()).await {
+        Ok(response) => response.map(drop),
+        Err(_) => Err(UpstreamSessionError::Timeout(QUEUE_LOOKUP_TIMEOUT)),
     }
 }
 

@@ -72,7 +72,7 @@ impl StompSink {
                     send_seq,
                     lane,
                     is_heartbeat: true,
-                    ack_request: acks.ack_request(),
+                    ack_request: acks.heartbeat_request(),
                 };
                 envelopes.push(WatermarkSendOptions {
                     lane,

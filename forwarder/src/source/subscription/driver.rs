@@ -327,7 +327,7 @@ impl SubscriptionDriver {
                 }
                 frame = next_frame(&mut self.connection, &self.messages, has_memory) => match frame {
                     Ok(ReceiptOrMessageFrame::Message(message)) => self.on_message(&message),
-                    Ok(ReceiptOrMessageFrame::Receipt(_)) => {}
+                    Ok(ReceiptOrMessageFrame::Receipt(_)) => self.shared.accepted.cancel(),
                     Err(error) => return error.into(),
                 },
 
@@ -340,6 +340,10 @@ impl SubscriptionDriver {
 
     /// Checks a message, and passes its batches to the subscription.
     fn on_message(&mut self, message: &MessageFrame) {
+        if self.next_message == 0 {
+            self.shared.accepted.cancel();
+        }
+
         // An added subscription counts towards the prefetch from its first message.
         if let Some(subscription) = self
             .pending_subscription

@@ -9,6 +9,8 @@ use super::{BrokerPorts, LOGIN, PASSCODE};
 const ACTIVEMQ_HOME: &str = "/usr/share/activemq";
 pub(super) const JAR_PATH: &str = "/usr/share/activemq/bin/activemq.jar";
 
+const AUTHORIZATION_FILE: &str = "authorization.xml";
+
 /// Starts the broker with the files in `dir`.
 pub(super) fn launch(dir: &Path, ports: &BrokerPorts) -> Vec<ChildProcess> {
     let configuration = dir.join("activemq.xml");
@@ -31,6 +33,22 @@ pub(super) fn launch(dir: &Path, ports: &BrokerPorts) -> Vec<ChildProcess> {
     vec![ChildProcess::spawn("activemq", &mut command, &dir.join("activemq.log"))]
 }
 
+/// Restricts the user to the queues with these `names`, from the next start on.
+pub(super) fn allow_only_queues(dir: &Path, names: &[&str]) {
+    let queues = names.iter().map(|name| format!(r#"queue="{name}""#));
+    let entries: String = queues
+        .chain([r#"topic="ActiveMQ.Advisory.>""#.to_owned()])
+        .map(|destination| {
+            format!(r#"<authorizationEntry {destination} read="users" write="users" admin="users"/>"#)
+        })
+        .collect();
+    let plugin = format!(
+        "<authorizationPlugin><map><authorizationMap><authorizationEntries>{entries}</authorizationEntries>\
+         </authorizationMap></map></authorizationPlugin>"
+    );
+    std::fs::write(dir.join(AUTHORIZATION_FILE), plugin).expect("the broker's folder can be written");
+}
+
 fn configuration_text(dir: &Path, ports: &BrokerPorts) -> String {
     format!(
         r#"<beans xmlns="http://www.springframework.org/schema/beans"
@@ -42,6 +60,7 @@ fn configuration_text(dir: &Path, ports: &BrokerPorts) -> String {
       <simpleAuthenticationPlugin anonymousAccessAllowed="true" anonymousUser="guest" anonymousGroup="users">
         <users><authenticationUser username="{LOGIN}" password="{PASSCODE}" groups="users"/></users>
       </simpleAuthenticationPlugin>
+      {authorization}
     </plugins>
     <persistenceAdapter><kahaDB directory="{data}/kahadb"/></persistenceAdapter>
     <systemUsage><systemUsage>
@@ -56,6 +75,7 @@ fn configuration_text(dir: &Path, ports: &BrokerPorts) -> String {
   </broker>
 </beans>
 "#,
+        authorization = std::fs::read_to_string(dir.join(AUTHORIZATION_FILE)).unwrap_or_default(),
         data = dir.join("data").display(),
         stomp = ports.stomp.number(),
         openwire = ports.native.number(),

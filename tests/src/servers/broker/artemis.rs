@@ -56,6 +56,28 @@ fn create_instance(dir: &Path, instance: &Path, ports: &BrokerPorts) {
     );
 }
 
+/// Restricts the user to `queues`, from the next start on.
+pub(super) fn allow_only_queues(dir: &Path, queues: &[String]) {
+    let permissions = ["createAddress", "createDurableQueue", "send", "consume"]
+        .map(|permission| format!(r#"<permission type="{permission}" roles="amq"/>"#))
+        .concat();
+    let settings: String = queues
+        .iter()
+        .map(|queue| format!(r#"<security-setting match="{queue}">{permissions}</security-setting>"#))
+        .collect();
+
+    let file = dir.join("instance/etc/broker.xml");
+    let text = fs::read_to_string(&file).expect("artemis create has written this file");
+    let (head, rest) = text
+        .split_once("<security-settings>")
+        .expect("it has security settings");
+    let (_, tail) = rest
+        .split_once("</security-settings>")
+        .expect("the file is well-formed");
+    fs::write(file, format!("{head}<security-settings>{settings}</security-settings>{tail}"))
+        .expect("the broker's folder can be written");
+}
+
 fn replace_in_file(file: &Path, from: &str, to: &str) {
     let text = fs::read_to_string(file).expect("artemis create has written this file");
     assert!(text.contains(from), "{from} is not in {}", file.display());

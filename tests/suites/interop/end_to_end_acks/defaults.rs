@@ -3,18 +3,12 @@
 use std::ops::Range;
 
 use tests::deployment::forward_to_graphite;
-use tests::process::ChildProcess;
-use tests::servers::broker::PASSCODE;
 use tests::servers::carbon::CarbonCache;
 
 use super::carbon::{count_unwritten_points, wait_for_restart_state, wait_until_written};
 use super::*;
 
-const LIMITED_CACHE: &str = "MAX_CACHE_SIZE = 100000\nCARBON_METRIC_INTERVAL = 0\n";
-/// What `wait_under_load` sends in a minute.
-const POINTS_PER_MINUTE: f64 = 120.0 * 50.0 * SITES.len() as f64;
-/// Longer than the three minutes of silence after which a link falls back.
-const FALLBACK_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const LIMITED_CACHE: &str = "MAX_CACHE_SIZE = 100000\nCARBON_METRIC_INTERVAL = 0\n";
 
 /// Starts a carbon that keeps nearly everything in its cache, until its first restart.
 fn carbon_with_slow_writes() -> CarbonCache {
@@ -24,7 +18,7 @@ fn carbon_with_slow_writes() -> CarbonCache {
 }
 
 impl AckedMesh {
-    fn with_defaults(broker: &BrokerServer, carbon: &CarbonCache) -> Self {
+    pub(super) fn with_defaults(broker: &BrokerServer, carbon: &CarbonCache) -> Self {
         Self {
             link_keys: "",
             consumer_settings: CONSUMERS.map(|_| graphite_output(carbon.address())),
@@ -33,7 +27,7 @@ impl AckedMesh {
         }
     }
 
-    fn check_modes(&self, expected: &str) -> Result<(), String> {
+    pub(super) fn check_modes(&self, expected: &str) -> Result<(), String> {
         let modes: Vec<_> = self
             .sites
             .iter()
@@ -42,12 +36,12 @@ impl AckedMesh {
         ok_if(modes.iter().all(|mode| mode == expected), json!(modes).to_string())
     }
 
-    fn wait_for_mode(&self, expected: &str) {
-        poll_until(FALLBACK_TIMEOUT, expected, || self.check_modes(expected));
+    pub(super) fn wait_for_mode(&self, expected: &str) {
+        poll_until(WAIT_TIMEOUT, expected, || self.check_modes(expected));
     }
 
     /// Publishes `count` points straight to the broker, one per message.
-    fn publish(&mut self, broker: &BrokerServer, count: usize) {
+    pub(super) fn publish(&mut self, broker: &BrokerServer, count: usize) {
         let mut producer = broker.connect();
         for number in self.sent_count..self.sent_count + count {
             let line = self.points.lines(number..number + 1);
@@ -81,24 +75,12 @@ impl AckedMesh {
         });
     }
 
-    fn wait_for_whisper(&self, carbon: &CarbonCache) {
+    pub(super) fn wait_for_whisper(&self, carbon: &CarbonCache) {
         wait_until_written(&[carbon], &self.points, 0..self.sent_count);
     }
 
-    /// Starts the original Ruby consumer. Like any service, it is restarted if it fails.
-    fn start_ruby_consumer(&self, broker: &BrokerServer, carbon: &CarbonCache) -> ChildProcess {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/clients/stomp/consumer.rb");
-        let mut command = ChildProcess::command("sh");
-        command
-            .args(["-c", r#"while :; do ruby "$@"; done"#, "sh"])
-            .arg(script)
-            .args(["127.0.0.1", &broker.address().port().to_string(), &self.queue, LOGIN, PASSCODE])
-            .args(["127.0.0.1", &carbon.address().port().to_string()]);
-        ChildProcess::spawn("the Ruby consumer", &mut command, &self.deployment.path("ruby.log"))
-    }
-
     #[track_caller]
-    fn assert_nobody_is_paged(&self) {
+    pub(super) fn assert_nobody_is_paged(&self) {
         for node in self.sites.iter().chain(&self.consumers) {
             let problems = node.status()["problems"].clone();
             let is_critical = |problem: &Value| problem["severity"] == "critical";
@@ -126,23 +108,6 @@ fn a_crash_of_carbon_is_repaired_for_the_sites_and_for_a_script() {
 }
 
 #[test]
-fn a_purge_is_repaired_while_the_consumers_are_stopped() {
-    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
-    let carbon = CarbonCache::start_with(LIMITED_CACHE);
-    let mut mesh = AckedMesh::with_defaults(&broker, &carbon).launch(&[]);
-    mesh.wait_for_mode("end-to-end");
-
-    mesh.stop_consumers();
-    mesh.fill_queue();
-    broker.purge_queue(&mesh.queue);
-
-    mesh.restart_consumers();
-    mesh.wait_for_whisper(&carbon);
-    assert!(mesh.resent_count() > 0.0);
-    mesh.assert_no_loss_reported();
-}
-
-#[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn messages_beyond_the_delivery_limit_of_a_quorum_queue_are_resent() {
     const DELIVERY_LIMIT: usize = 20;
@@ -162,7 +127,7 @@ fn messages_beyond_the_delivery_limit_of_a_quorum_queue_are_resent() {
     // A subscriber that crashes returns its messages. The sites' heartbeats keep the queue from running empty.
     for _ in 0..DELIVERY_LIMIT + 2 {
         let mut subscriber = broker.connect();
-        subscriber.subscribe(&mesh.queue, 1000).unwrap();
+        subscriber.subscribe(&mesh.private_queue(), 1000).unwrap();
         subscriber.read_message().unwrap();
     }
 
@@ -239,48 +204,6 @@ fn a_crash_of_carbon_is_repaired_behind_a_consumer_of_an_agent() {
     crash_carbon_and_wait_for_replay(&consumer, &mut carbon, &points, points.all());
 }
 
-#[test]
-fn the_ruby_consumer_misses_nothing_alone_or_beside_ours() {
-    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
-    let carbon = CarbonCache::start_with(LIMITED_CACHE);
-    let mut mesh = AckedMesh::with_defaults(&broker, &carbon);
-    let _ruby = mesh.start_ruby_consumer(&broker, &carbon);
-    let topology = mesh.write_topology("topology.yaml", &[]);
-    mesh.sites = SITES.map(|name| mesh.deployment.start_agent(name, &topology)).into();
-
-    mesh.send_to_each_site(10_000);
-    mesh.wait_for_whisper(&carbon);
-
-    mesh.consumers = [0, 1]
-        .map(|number| mesh.start_consumer(number, &binary_path(), &topology))
-        .into();
-    mesh.wait_under_load("the fallback", |mesh| mesh.check_modes("shared"));
-    mesh.send_to_each_site(1000);
-    mesh.wait_for_whisper(&carbon);
-
-    assert!(mesh.resent_count() <= POINTS_PER_MINUTE, "{}", mesh.resent_count());
-    mesh.assert_nobody_is_paged();
-}
-
-#[test]
-fn the_ruby_consumer_misses_nothing_in_the_place_of_ours() {
-    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
-    let carbon = CarbonCache::start_with(LIMITED_CACHE);
-    let mut mesh = AckedMesh::with_defaults(&broker, &carbon).launch(&[]);
-    mesh.wait_for_mode("end-to-end");
-    mesh.send_and_wait_for_acks(1000);
-
-    mesh.stop_consumers();
-    mesh.consumers.clear();
-    let _ruby = mesh.start_ruby_consumer(&broker, &carbon);
-    mesh.send_to_each_site(2000);
-
-    mesh.wait_for_mode("silent");
-    mesh.send_to_each_site(1000);
-    mesh.wait_for_whisper(&carbon);
-    mesh.assert_nobody_is_paged();
-}
-
 fn upgrade_a_running_mesh(upgrades_sites_first: bool) {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let carbon = CarbonCache::start_with(LIMITED_CACHE);
@@ -308,9 +231,15 @@ fn upgrade_a_running_mesh(upgrades_sites_first: bool) {
         }
         mesh.send_to_each_site(500);
         mesh.wait_for_whisper(&carbon);
+
+        if upgrades_sites && upgrades_sites_first {
+            poll_until(WAIT_TIMEOUT, "the warning", || {
+                check_problem_reported(&mesh.sites[0], "upgrade them")
+            });
+        }
     }
 
-    mesh.wait_for_mode("end-to-end");
+    mesh.wait_for_private_queue();
     let upgraded_ms = now_ms();
     for consumer in &mesh.consumers {
         poll_until(WAIT_TIMEOUT, "current watermarks", || {
@@ -320,6 +249,18 @@ fn upgrade_a_running_mesh(upgrades_sites_first: bool) {
         });
     }
     mesh.assert_no_loss_reported();
+
+    // The manual rolls back the sites first. They resend what is left in the private queue.
+    mesh.stop_consumers();
+    mesh.fill_queue();
+    for (number, site) in SITES.into_iter().enumerate() {
+        assert!(mesh.sites[number].terminate(WAIT_TIMEOUT).success());
+        mesh.sites[number] = mesh.deployment.start_agent_binary(&old_binary, site, &topology);
+    }
+    mesh.consumers = [0, 1]
+        .map(|number| mesh.start_consumer(number, &old_binary, &topology))
+        .into();
+    mesh.wait_for_whisper(&carbon);
 }
 
 #[test]

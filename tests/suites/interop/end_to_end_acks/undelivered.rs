@@ -63,7 +63,7 @@ fn a_nearly_full_spool_keeps_everything_through_a_drain_and_a_purge() {
     assert!(!mesh.run_on_us("drain --timeout 1s").status.success());
     assert_eq!(lossy_text(&mesh.run_on_us("spool export").stdout).lines().count(), mesh.sent_count);
 
-    broker.purge_queue(&mesh.queue);
+    broker.purge_queue(&mesh.private_queue());
     mesh.restart_consumers();
     assert!(mesh.run_on_us("drain --timeout 4m").status.success());
     assert_eq!(mesh.missing_count(), 0);
@@ -94,7 +94,7 @@ fn evicted_metrics_end_as_delivered_or_as_a_loss() {
     mesh.assert_no_loss_reported();
 
     overflow(&mut mesh);
-    broker.purge_queue(&mesh.queue);
+    broker.purge_queue(&mesh.private_queue());
     mesh.restart_consumers();
     let drain = mesh.run_on_us("drain --timeout 4m");
     assert!(lossy_text(&drain.stderr).contains("metrics were lost"), "{drain:?}");

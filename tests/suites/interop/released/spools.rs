@@ -80,7 +80,11 @@ fn check_state_files(commit: &str) {
 fn the_previous_release_delivers_the_backlog_after_a_rollback() {
     let mesh = unpack("e9839893");
     let topology = topology(&mesh);
-    let mut edge = mesh.start("edge", &Version::today(), &topology.replace(&mesh.sink.address().to_string(), "127.0.0.1:1"));
+    let mut edge = mesh.start(
+        "edge",
+        &Version::today(),
+        &topology.replace(&mesh.sink.address().to_string(), "127.0.0.1:1"),
+    );
     assert!(edge.terminate(LIMIT).success());
 
     let _edge = mesh.start("edge", &Version::previous(), &topology);

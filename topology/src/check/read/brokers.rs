@@ -25,7 +25,7 @@ keys! { Broker:
     ConfigKeySpec::new(
         "acks",
         ConfigValueType::Choice(&ACK_MODES),
-        "With `end-to-end`, agents keep metrics until a consumer has acknowledged them, and resend what the broker loses. Default: `broker`.",
+        "What counts as delivery: the broker's receipt, or a consumer's reply. Default: the reply, once a link uses the private queue.",
     ) => acks = |value| value.read_choice(&ACK_MODES),
     ConfigKeySpec::new(
         "verify_senders",

@@ -137,6 +137,7 @@ impl<'c> ConsumerConfigDraft<'c> {
             from: String::new(),
             broker: StompUpstream::default(),
             queue: String::new(),
+            private_queue: None,
             pacing,
             database,
             hold,

@@ -93,6 +93,8 @@ impl AckReplyHandler {
     }
 
     fn apply_reply(&self, reply: &AckReply) {
+        self.acks.record_named_queue_acks(reply);
+
         // Other users of the broker may be able to publish here, but only the readers know the runs.
         if !reply.runs().any(|run| self.spool.is_own_run(run)) {
             tracing::debug!(broker = self.broker, "ignoring a reply that names no run of this agent");

@@ -60,6 +60,8 @@ pub(crate) struct AckReplier {
     replays: ReplayManager,
     /// Set in a consumer.
     pub(crate) pacer: Option<CatchUpPacer>,
+    /// See [`AckReply::private_queues`].
+    private_queues: Arc<Mutex<Option<BTreeMap<String, bool>>>>,
     /// By agent name.
     senders: Arc<Mutex<BTreeMap<String, PendingEndToEndAckReply>>>,
     /// Notified when a reply becomes due earlier than planned.
@@ -168,7 +170,12 @@ impl PendingEndToEndAckReply {
 
 impl AckReplier {
     /// Creates the replier for a subscription at `broker`. It starts by greeting the agents that expect replies.
-    pub(crate) fn new(broker: &str, watermark_tracker: WatermarkTracker, replays: ReplayManager) -> Self {
+    pub(crate) fn new(
+        broker: &str,
+        has_private_queue: bool,
+        watermark_tracker: WatermarkTracker,
+        replays: ReplayManager,
+    ) -> Self {
         let mut senders = BTreeMap::new();
         for feed in &watermark_tracker.plan().feeds {
             if feed.has_end_to_end_acks && feed.broker.as_deref() == Some(broker) {
@@ -181,8 +188,21 @@ impl AckReplier {
             watermark_tracker,
             replays,
             pacer: None,
+            private_queues: Arc::new(Mutex::new(has_private_queue.then(BTreeMap::new))),
             senders: Arc::new(Mutex::new(senders)),
             schedule_changed: Arc::default(),
+        }
+    }
+
+    /// Records whether this node reads the private `queue`, and tells the agents about a change at once.
+    pub(crate) fn set_reads_private_queue(&self, queue: &str, is_reading: bool) {
+        let queues = Some([(queue.to_owned(), is_reading)].into());
+        let previous_queues = std::mem::replace(&mut *self.private_queues.lock(), queues.clone());
+        if previous_queues == queues {
+            return;
+        }
+        for state in self.senders.lock().values_mut() {
+            state.cap_reply_interval(Duration::ZERO, &self.schedule_changed);
         }
     }
 
@@ -197,8 +217,10 @@ impl AckReplier {
         let now = Instant::now();
 
         let Some(request) = envelope.ack_request else {
-            // The agent does not want replies, or no longer does.
-            senders.remove(envelope.sender);
+            // A link that is denied the private queue still asks in its heartbeats, to learn when that changes.
+            if envelope.is_heartbeat || self.private_queues.lock().is_none() {
+                senders.remove(envelope.sender);
+            }
             return;
         };
 
@@ -285,6 +307,7 @@ impl AckReplier {
         let mut replies = Vec::new();
         for (sender, AckReplyDraft { mut reply, repeat_from }) in drafts {
             let queue = reply_queue_name(&plan.mesh, &sender);
+            reply.private_queues = self.private_queues.lock().clone();
             reply.sent_ms = Some(clock.now());
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.pace = self.pacer.as_ref().and_then(ReaderPace::from_pacer);

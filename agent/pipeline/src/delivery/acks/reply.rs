@@ -1,5 +1,6 @@
 //! The format of a reply, which is JSON compressed with zstd, and how each broker's reply queue is used.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use spool::{ReaderAckReport, SeqRangeSet};
 use tokio::time::timeout;
 
+use super::ReplyQueueDirection;
 use super::reader_pace::ReaderPace;
 use crate::delivery::replay::message::{ReplayRequest, is_zero};
 use crate::delivery::watermark::ReaderSpoolWatermark;
@@ -45,8 +47,12 @@ pub struct AckReply {
     pub(super) sent_ms: Option<WallTime>,
     /// Whether the agent's recent watermarks have all gone to other readers.
     pub(super) wants_watermark: bool,
-    /// True in every supported release. The previous release sends columnar messages only to readers that say so.
+    /// Always true. 0.7.0 ignores a reply without it.
     pub(super) reads_columnar: bool,
+    /// Whether the reader reads a private queue, by destination. Empty until the broker has responded to the
+    /// subscription. `None` if the reader has no private queue, because of its topology or its release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) private_queues: Option<BTreeMap<String, bool>>,
     /// The agent's lines that the reader has rejected since it started.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) rejected_lines: u64,
@@ -73,6 +79,7 @@ struct FlatAckReply {
     sent_ms: Option<WallTime>,
     wants_watermark: bool,
     reads_columnar: bool,
+    private_queues: Option<BTreeMap<String, bool>>,
     rejected_lines: u64,
     runs: Vec<String>,
     spool: Option<ReaderSpoolWatermark>,
@@ -90,6 +97,7 @@ impl From<FlatAckReply> for AckReply {
             sent_ms: flat.sent_ms,
             wants_watermark: flat.wants_watermark,
             reads_columnar: flat.reads_columnar,
+            private_queues: flat.private_queues,
             rejected_lines: flat.rejected_lines,
             runs: flat.runs,
             spool: flat.spool,
@@ -121,6 +129,14 @@ impl AckReply {
         self.messages
             .runs()
             .chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
+    }
+
+    /// Whether the reader reads `private_queue`. `None` if the reply does not say.
+    pub(super) fn reads_private_queue(&self, private_queue: &str) -> Option<bool> {
+        match &self.private_queues {
+            Some(queues) => queues.get(private_queue).copied(),
+            None => Some(false),
+        }
     }
 
     /// Whether the reply names any run.
@@ -202,6 +218,32 @@ pub fn reply_queue_remedy(error: &str) -> &'static str {
         _ => {
             "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/reference/brokers.md"
         }
+    }
+}
+
+/// The fix for the `error` with which a broker refuses the private `queue` to a sender or to a reader.
+pub fn private_queue_remedy(error: &str, queue: &str, direction: ReplyQueueDirection) -> String {
+    let name = queue.trim_start_matches("/queue/");
+    let (right, artemis_right) = match direction {
+        ReplyQueueDirection::Send => ("write", "send"),
+        ReplyQueueDirection::Receive => ("read", "consume"),
+    };
+
+    match UpstreamSessionError::ErrorFrame(error.to_owned()).classify().kind {
+        LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => format!(
+            "Install the broker's bundle of this release. Without one, add '|^{}$' to the configure and {right} patterns \
+             of this node's user, with `rabbitmqctl set_permissions`",
+            name.replace('.', "\\.")
+        ),
+        LinkErrorKind::Broker(BrokerErrorKind::NoPermission) => {
+            format!("In broker.xml, grant createAddress, createDurableQueue and {artemis_right} on '{queue}'")
+        }
+        LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
+            format!("Replace the queue '{name}'; see docs/reference/brokers.md")
+        }
+        _ => format!(
+            "Allow this node's user to create and {right} the queue '{name}'; see docs/reference/brokers.md"
+        ),
     }
 }
 

@@ -15,11 +15,24 @@ use super::{AckTracker, ReplyQueueDirection};
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// A reader must be back before the agent's grace period ends.
-const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
-/// The additional delay after a rejection, which the broker logs each time.
+pub(super) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
+/// The delay after a rejection, which the broker logs each time.
 const REJECTION_DELAY: Duration = Duration::from_secs(15);
-/// Without an `acks` setting, a rejection may be permanent, so the delay doubles up to this limit.
+/// A rejection may be permanent, so the delay doubles up to this limit.
 const MAX_REJECTION_DELAY: Duration = Duration::from_secs(300);
+
+/// The delays between the attempts to use a queue that the broker refuses.
+#[derive(Debug, Default)]
+pub(crate) struct RefusalBackoff {
+    delay: Duration,
+}
+
+impl RefusalBackoff {
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        self.delay = (2 * self.delay).clamp(REJECTION_DELAY, MAX_REJECTION_DELAY);
+        self.delay
+    }
+}
 
 /// The successive sessions with one broker.
 pub(super) struct AckSessionConnector<'a, C> {
@@ -32,7 +45,7 @@ pub(super) struct AckSessionConnector<'a, C> {
     backoff: ReconnectBackoff,
     /// The delay before the next connection attempt.
     delay: Duration,
-    rejection_delay: Duration,
+    refusals: RefusalBackoff,
     /// Whether the last session ended with an ERROR. A broker that shuts down may send one too.
     had_error: bool,
     /// Whether a session has failed, and none has been accepted since.
@@ -55,7 +68,7 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
             direction,
             backoff: ReconnectBackoff::new(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY),
             delay: Duration::ZERO,
-            rejection_delay: REJECTION_DELAY,
+            refusals: RefusalBackoff::default(),
             had_error: false,
             has_failed: false,
         }
@@ -104,7 +117,7 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
     pub(super) fn reset_failures(&mut self) {
         self.had_error = false;
         self.has_failed = false;
-        self.rejection_delay = REJECTION_DELAY;
+        self.refusals = RefusalBackoff::default();
 
         self.connector.on_delivery();
         self.backoff.on_delivery();
@@ -130,10 +143,12 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
                 tracing::debug!(broker = self.broker, "the broker rejects the reply queue; backing off");
                 self.acks
                     .set_reply_queue_rejection(self.broker, self.direction, Some(error));
-                self.delay += self.rejection_delay;
-                if self.acks.is_negotiating(self.broker) {
-                    self.rejection_delay = MAX_REJECTION_DELAY.min(2 * self.rejection_delay);
-                }
+                // With `acks: end-to-end`, the watermarks stall until the permission is granted.
+                self.delay += if self.acks.is_negotiating(self.broker) {
+                    self.refusals.next_delay()
+                } else {
+                    REJECTION_DELAY
+                };
             }
             self.had_error = true;
         }

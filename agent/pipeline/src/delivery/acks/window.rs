@@ -42,7 +42,7 @@ const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
 /// The bounds of the interval between the single batches that probe stalled readers.
 const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// A reader that has never replied may be unable to reply. The link therefore ignores a window that has been closed for
+/// On the named queue, a reader that has never replied may be unable to. The link therefore ignores a window that has been closed for
 /// this long. If all readers have replied, it stays closed: a backlog at the broker would delay fresh metrics later.
 ///
 /// A consumer that has never received a message from this agent cannot authenticate a reply while its database is down.
@@ -123,6 +123,20 @@ impl Default for AckWindow {
 }
 
 impl AckWindow {
+    /// All readers of a private queue can reply, so its window is enforced however long they are silent.
+    pub(super) fn new(is_private: bool) -> Self {
+        Self {
+            has_replies: is_private,
+            have_all_readers_replied: is_private,
+            ..Self::default()
+        }
+    }
+
+    /// The latest message or heartbeat with the priority of `lane` that has arrived at a reader.
+    pub(super) fn latest_arrival(&self, lane: Lane) -> u64 {
+        self.latest_arrivals[lane as usize]
+    }
+
     pub(super) fn has_replies(&self) -> bool {
         self.has_replies
     }

@@ -100,7 +100,7 @@ pub(super) struct FeedWatermarkState {
     pub(super) slow_origins: BTreeMap<String, ClockOffset>,
     /// The undelivered lines of the replays that the sender last reported.
     pub(super) replay_lines: u64,
-    /// Whether the sender has fallen back, and will resend the missing messages once it gets a reply.
+    /// Whether the sender runs 0.7.0, and will resend the missing messages once it gets a reply.
     pub(super) may_resend: bool,
 }
 
@@ -236,6 +236,7 @@ impl FeedWatermarkState {
 
         // The watermark takes effect at once, unless it or an earlier one lists unprocessed messages.
         self.add_pending_watermark(sent_at, claim);
+        self.mark_processed(&watermark.acknowledged);
         self.apply_ready_watermarks(now);
     }
 

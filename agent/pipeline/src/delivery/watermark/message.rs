@@ -41,8 +41,8 @@ pub(super) struct WatermarkClaim {
     #[serde(skip_serializing_if = "SeqRangeSet::is_empty")]
     #[serde(rename = "tickets")]
     pub(super) send_seqs: SeqRangeSet,
-    /// Whether the link has fallen back, and counts the broker's receipts as delivery. Its next watermark that is not
-    /// provisional accounts for the same messages, and replaces this one.
+    /// Set only by 0.7.0, while it may still resend the listed messages. Its next watermark that is not provisional
+    /// accounts for the same messages, and replaces this one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_provisional: bool,
     /// The total number of lines that the backlog has delivered to a broker. It shows how large the messages are.
@@ -163,6 +163,9 @@ pub struct WatermarkMessage {
     /// Recent downtimes of the origins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) downtimes: Vec<AgentDowntime>,
+    /// The listed messages that some reader has acknowledged to the sender.
+    #[serde(default, skip_serializing_if = "SeqRangeSet::is_empty")]
+    pub(super) acknowledged: SeqRangeSet,
     #[serde(flatten)]
     pub(super) claim: WatermarkClaim,
 }
@@ -243,6 +246,7 @@ impl WatermarkMessage {
         self.reader_offsets_ms.clear();
         self.slow_origins_ms.clear();
         self.downtimes.clear();
+        self.acknowledged = SeqRangeSet::default();
         self.outlook = None;
         self.relayed_outlooks.clear();
         serde_json::to_vec(self)

@@ -15,8 +15,8 @@
 //! On the sending agent, `routes` decides which broker queues a watermark must list.
 //!
 //! Other links list no messages, so their watermarks pass straight through `pending`. A link with end-to-end
-//! acknowledgements needs this module in only two cases: it lists the messages that were sent before the
-//! acknowledgements began or during a fallback, and a standby consumer gets its watermarks from the competing consumers.
+//! acknowledgements needs this module in only two cases: it lists the messages that it has sent while the
+//! broker's receipts counted, and a standby consumer gets its watermarks from the competing consumers.
 
 mod competitors;
 mod overdue;

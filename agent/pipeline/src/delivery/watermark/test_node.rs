@@ -108,7 +108,7 @@ impl WatermarkTestNode {
         let update = OutletUpdate {
             watermarks,
             sent_messages: Some((sent_seqs.clone(), 100 * sent_seqs.count())),
-            is_provisional: false,
+            acknowledged: spool::SeqRangeSet::default(),
             is_drained: self.is_drained,
             outlooks: self.outlooks.clone(),
             replays: self.replay_lines.map(|_| vec![replay]),

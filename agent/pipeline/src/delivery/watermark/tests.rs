@@ -126,6 +126,7 @@ fn many_origins_need_several_watermarks() {
         ..WatermarkClaim::default()
     };
     let watermarks = WatermarkMessage {
+        acknowledged: SeqRangeSet::default(),
         is_drained: false,
         outlook: None,
         relayed_outlooks: times.keys().map(|origin| (origin.clone(), LARGEST_OUTLOOK)).collect(),

@@ -116,7 +116,10 @@ fn report_outcomes(outcomes: &[CheckOutcome], staged: &StagedCredentials) -> Vec
             None => "ok",
             // The check of the broker itself has the same error.
             Some(Failure::Unavailable)
-                if matches!(outcome.kind, CheckKind::ReplyQueue | CheckKind::SenderVerification) =>
+                if matches!(
+                    outcome.kind,
+                    CheckKind::ReplyQueue | CheckKind::PrivateQueue | CheckKind::SenderVerification
+                ) =>
             {
                 continue;
             }
@@ -183,9 +186,10 @@ fn classify_outcome(outcome: &CheckOutcome) -> Option<Failure> {
         CheckKind::Certificate | CheckKind::User => Failure::CredentialFile,
         CheckKind::PollTarget => Failure::Poll,
         CheckKind::GraphiteWeb => Failure::GraphiteWeb,
-        CheckKind::Upstream | CheckKind::ReplyQueue | CheckKind::SenderVerification => {
-            classify_connection_error(error)
-        }
+        CheckKind::Upstream
+        | CheckKind::ReplyQueue
+        | CheckKind::PrivateQueue
+        | CheckKind::SenderVerification => classify_connection_error(error),
     })
 }
 

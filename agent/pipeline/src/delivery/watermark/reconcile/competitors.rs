@@ -229,7 +229,7 @@ impl FeedWatermarkState {
     /// Publishing an ID would let anyone with write access to the reply queue acknowledge undelivered messages.
     ///
     /// Runs that the latest or a pending watermark lists are published anyway, because the other consumers need their
-    /// records to apply that watermark. This happens during a fallback, and briefly after a switch from `acks: broker`.
+    /// records to apply that watermark. They are runs on the named queue, never on the private queue.
     fn without_secret_runs(&self, send_seqs: &SeqRangeSet) -> SeqRangeSet {
         let listed_seqs = self.pending_watermark_seqs().union(&self.checkpoint.listed_seqs);
         // `SeqRangeSet` groups its numbers by epoch. For send sequence numbers, the epoch is the run ID.

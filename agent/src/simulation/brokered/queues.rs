@@ -1,8 +1,8 @@
-//! Scenarios without any optional key, in which readers come, go and lose their rights, and other programs use the queue.
+//! Scenarios without any optional key, in which links move between the named and the private queue.
 
 use fastrand::Rng;
-use pipeline::delivery::{LATE_THRESHOLD, RestartRecoveryState};
-use spool::{LinkMode, SpoolLinkReport};
+use pipeline::delivery::RestartRecoveryState;
+use spool::LinkMode;
 
 use super::broker::BrokerBehaviour;
 use super::deployment::{CONSUMERS, DeploymentSettings, NODES, SITES, SimulatedDeployment};
@@ -11,7 +11,6 @@ use crate::simulation::scenario::InjectedFaultKind;
 use crate::simulation::{SECOND, reduced_seed_range, run_in_virtual_time};
 
 const SITE_RATE: usize = 10;
-const LINES_PER_MINUTE: usize = 60 * SITE_RATE * SITES.len();
 
 fn default_settings() -> DeploymentSettings {
     DeploymentSettings {
@@ -74,170 +73,173 @@ fn a_competing_consumer_replays_its_copies_only_if_graphite_has_restarted() {
     });
 }
 
+/// Runs `script` on a deployment whose sites have been sending for `seconds`, and whose consumers have never run.
+fn simulate_without_consumers(
+    settings: DeploymentSettings,
+    seconds: u32,
+    script: impl AsyncFnOnce(&mut SimulatedDeployment),
+) {
+    run_in_virtual_time(0, async {
+        let mut mesh = SimulatedDeployment::new(settings);
+        mesh.start_some_nodes(&SITES).await;
+        mesh.run_for_seconds(seconds).await;
+        assert_eq!(mesh.modes(), [LinkMode::Negotiating; 2]);
+        script(&mut mesh).await;
+    });
+}
+
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_purge_is_repaired_in_every_mode_that_asks_for_replies() {
-    let cases = [
-        (false, 60, LinkMode::EndToEnd),
-        (false, 300, LinkMode::Silent),
-        (true, 60, LinkMode::Negotiating),
-        (true, 300, LinkMode::Unanswered),
-    ];
-    for (restarts_sites, seconds, mode) in cases {
+fn the_metrics_wait_at_the_sites_while_all_consumers_are_away() {
+    for restarts_sites in [false, true] {
         simulate(default_settings(), async |mesh| {
             stop_consumers(mesh).await;
+            mesh.broker().behaviour.has_foreign_reader = true;
             if restarts_sites {
-                mesh.run_for_seconds(5).await;
                 for site in SITES {
                     mesh.kill_node(site).await;
                 }
-                mesh.start_nodes().await;
-                for consumer in CONSUMERS {
-                    mesh.kill_node(consumer).await;
-                }
+                mesh.start_some_nodes(&SITES).await;
             }
 
-            mesh.run_for_seconds(seconds).await;
-            assert_eq!(mesh.modes(), [mode; 2]);
+            mesh.run_for_seconds(600).await;
+            assert_eq!(mesh.private_link_count(), 2);
+            assert!(mesh.broker().queued_lines() <= 30 * SITE_RATE * SITES.len());
             mesh.broker().purge();
-            mesh.run_for_seconds(15).await;
 
             mesh.start_nodes().await;
             mesh.drain_and_verify(180).await;
-            assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
+        });
+    }
+}
+
+#[test]
+fn consumers_that_start_late_verify_the_named_queue_without_reaching_each_other() {
+    simulate_without_consumers(default_settings(), 120, async |mesh| {
+        mesh.start_nodes().await;
+        mesh.wait_for_watermarks(40).await;
+        assert_eq!(mesh.private_link_count(), 2);
+
+        mesh.run_for_seconds(120).await;
+        mesh.drain_and_verify(60).await;
+        assert_eq!(mesh.duplicates(), 0);
+    });
+}
+
+#[test]
+#[ignore = "slow; tests/run includes it"]
+fn a_long_named_queue_is_not_mistaken_for_a_loss_after_the_move() {
+    let settings = DeploymentSettings {
+        graphite_rate: 100,
+        can_query_competitors: true,
+        ..default_settings()
+    };
+    simulate_without_consumers(settings, 900, async |mesh| {
+        mesh.start_nodes().await;
+        mesh.run_for_seconds(600).await;
+        assert_eq!(mesh.private_link_count(), 2);
+        mesh.drain_and_verify(120).await;
+    });
+}
+
+#[test]
+fn a_purge_before_the_first_reply_is_reported_and_the_sites_keep_the_copies() {
+    for can_query_competitors in [false, true] {
+        let settings = DeploymentSettings { can_query_competitors, ..default_settings() };
+        simulate_without_consumers(settings, 60, async |mesh| {
+            mesh.broker().purge();
+            mesh.start_nodes().await;
+            mesh.wait_for_watermarks(120).await;
+
+            assert!(mesh.unread_lines() >= 50 * SITE_RATE * SITES.len());
+            for site in SITES {
+                assert!(mesh.unverified_ranges().iter().any(|range| range.node == site));
+            }
+            let held_lines: i64 = mesh.link_reports().await.iter().map(|link| link.held.lines).sum();
+            assert!(held_lines >= i64::try_from(mesh.unread_lines()).unwrap());
         });
     }
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn short_purges_are_not_mistaken_for_a_foreign_reader() {
-    simulate(default_settings(), async |mesh| {
-        for _ in 0..6 {
-            for consumer in CONSUMERS {
-                mesh.broker().disconnect_node(consumer);
-            }
-            mesh.run_for_seconds(8).await;
-            mesh.broker().purge();
-            mesh.broker().restore_connectivity();
-
-            mesh.run_for_seconds(40).await;
-            assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
-        }
-        mesh.drain_and_verify(120).await;
-    });
-}
-
-#[test]
-fn a_site_is_not_drained_until_it_has_resent_what_a_fallback_has_lost() {
-    run_in_virtual_time(0, async {
-        let mut mesh = SimulatedDeployment::start(default_settings()).await;
-        for consumer in CONSUMERS {
-            mesh.kill_node(consumer).await;
-        }
-        mesh.run_for_seconds(15).await;
-        mesh.settings.site_rate = 0;
-        mesh.run_for_seconds(5).await;
-        mesh.broker().purge();
-
+fn consumers_that_join_a_foreign_reader_cause_no_duplicate() {
+    let broker = BrokerBehaviour { has_foreign_reader: true, ..BrokerBehaviour::default() };
+    simulate_without_consumers(DeploymentSettings { broker, ..default_settings() }, 900, async |mesh| {
         mesh.start_nodes().await;
-        mesh.run_for_seconds(20).await;
-        assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
-        assert!(mesh.unread_lines() > 0);
+        mesh.run_for_seconds(300).await;
+        assert_eq!(mesh.private_link_count(), 2);
 
-        let is_busy = |link: &SpoolLinkReport| {
-            link.is_verifying_fallback || link.backlog.lines + link.unacknowledged.lines > 0
-        };
-        for _ in 0..90 {
-            assert!(mesh.unread_lines() == 0 || mesh.link_reports().await.iter().any(is_busy));
-            mesh.run_for_seconds(1).await;
-        }
-
-        mesh.drain_and_verify(120).await;
-        assert!(
-            !mesh
-                .link_reports()
-                .await
-                .iter()
-                .any(|link| link.is_verifying_fallback)
-        );
+        mesh.settings.site_rate = 0;
+        mesh.wait_for_watermarks(60).await;
+        assert_eq!((mesh.unread_lines(), mesh.duplicates(), mesh.losses().await), (0, 0, vec![]));
+        assert_eq!(mesh.broker().unreadable_metrics, 0);
     });
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn a_foreign_reader_misses_nothing_beside_the_consumers_or_in_their_place() {
-    for (replaces_consumers, mode) in [(false, LinkMode::Shared), (true, LinkMode::Silent)] {
-        simulate(
-            DeploymentSettings { consumer_keys: "replay_window: off", ..default_settings() },
-            async |mesh| {
-                if replaces_consumers {
-                    stop_consumers(mesh).await;
-                }
-                mesh.broker().behaviour.has_foreign_reader = true;
-                mesh.run_for_seconds(600).await;
+fn a_refusal_moves_the_links_back_and_resends_what_is_unacknowledged() {
+    for nodes in [&NODES[..], &SITES, &CONSUMERS] {
+        simulate(default_settings(), async |mesh| {
+            mesh.checks_watermarks = false;
+            mesh.broker().behaviour.stolen_percent = 100;
+            mesh.run_for_seconds(10).await;
+            mesh.broker().behaviour.stolen_percent = 0;
 
-                assert_eq!(mesh.modes(), [mode; 2]);
-                assert!(mesh.unread_lines() <= 2 * SITE_RATE * SITES.len(), "{} unread", mesh.unread_lines());
-                assert!(mesh.duplicates() <= LINES_PER_MINUTE, "{} duplicates", mesh.duplicates());
-                assert!(mesh.broker().unreadable_metrics <= LINES_PER_MINUTE);
+            for node in nodes {
+                mesh.broker().forbid_private_queue(node);
+            }
+            mesh.run_for_seconds(60).await;
+            assert_eq!(mesh.modes(), [LinkMode::Denied; 2], "{nodes:?}");
+            assert!(mesh.unread_lines() <= 2 * SITE_RATE * SITES.len(), "{nodes:?}");
+            mesh.wait_for_watermarks(30).await;
 
-                mesh.broker().behaviour.has_foreign_reader = false;
-                mesh.start_nodes().await;
-                mesh.run_for_seconds(300).await;
-                assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
-                mesh.drain_and_verify(60).await;
-            },
-        );
+            mesh.broker().behaviour.nodes_without_private_queue.clear();
+            mesh.run_for_seconds(300).await;
+            assert_eq!(mesh.private_link_count(), 2, "{nodes:?}");
+            mesh.drain_and_verify(60).await;
+        });
     }
 }
 
-#[test]
-#[ignore = "slow; tests/run includes it"]
-fn no_site_is_late_while_its_link_finds_out_that_the_queue_is_shared() {
-    simulate(default_settings(), async |mesh| {
-        mesh.checks_watermarks = false;
-        mesh.broker().behaviour.has_foreign_reader = true;
+/// However messages vanish from the private queue, Graphite gets every line, and no watermark is early.
+async fn run_seed_with_losses(seed: u64) {
+    let rng = &mut Rng::with_seed(seed);
+    let broker = BrokerBehaviour {
+        has_priorities: rng.bool(),
+        reorders: rng.bool(),
+        ..BrokerBehaviour::default()
+    };
+    let settings = DeploymentSettings { broker: broker.clone(), ..default_settings() };
+    eprintln!("PACKETBOAT_SEED={seed}: {settings:?}");
 
-        for second in 0..400 {
-            if second == 200 {
-                mesh.stop_node(SITES[0]).await;
-                mesh.start_nodes().await;
-            }
-            mesh.run_for_seconds(1).await;
-
-            for watermark in mesh.consumer_watermarks() {
-                let age = mesh.now().since(watermark.complete_until.unwrap());
-                assert!(age < LATE_THRESHOLD, "after {second} s: {watermark:?}");
-            }
+    let mut mesh = SimulatedDeployment::start(settings).await;
+    mesh.run_for_seconds(10).await;
+    for _ in 0..rng.usize(1..4) {
+        mesh.broker().behaviour = broker.clone();
+        match rng.u8(..3) {
+            0 => mesh.broker().behaviour.loss_interval = Some(rng.u64(2..20)),
+            1 => mesh.broker().behaviour.stolen_percent = rng.u8(5..=100),
+            _ => mesh.broker().purge(),
         }
-        assert_eq!(mesh.modes(), [LinkMode::Shared; 2]);
-    });
+        if rng.u8(..4) == 0 {
+            mesh.kill_node(rng.choice(NODES).unwrap()).await;
+            mesh.start_nodes().await;
+        }
+        mesh.run_for_seconds(rng.u32(60..300)).await;
+    }
+
+    mesh.broker().behaviour = broker;
+    mesh.drain_and_verify(900).await;
 }
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn consumers_that_join_a_foreign_reader_cause_no_resend_of_its_past() {
-    run_in_virtual_time(0, async {
-        let broker = BrokerBehaviour { has_foreign_reader: true, ..BrokerBehaviour::default() };
-        let mut mesh = SimulatedDeployment::start(DeploymentSettings { broker, ..default_settings() }).await;
-        for consumer in CONSUMERS {
-            mesh.kill_node(consumer).await;
-        }
-        mesh.run_for_seconds(900).await;
-        assert_eq!((mesh.modes(), mesh.broker().unreadable_metrics), (vec![LinkMode::Unanswered; 2], 0));
-
-        mesh.start_nodes().await;
-        mesh.run_for_seconds(300).await;
-        assert_eq!(mesh.modes(), [LinkMode::Shared; 2]);
-        assert!(mesh.duplicates() <= LINES_PER_MINUTE, "{} duplicates", mesh.duplicates());
-        assert!(mesh.unread_lines() <= 2 * SITE_RATE * SITES.len(), "{} unread", mesh.unread_lines());
-
-        // That past could also have been purged.
-        for site in SITES {
-            assert!(mesh.unverified_ranges().iter().any(|range| range.node == site));
-        }
-    });
+fn seeds_with_lost_messages() {
+    for seed in reduced_seed_range().step_by(3) {
+        run_in_virtual_time(seed, run_seed_with_losses(seed));
+    }
 }
 
 #[test]
@@ -273,6 +275,7 @@ enum ReaderEvent {
     KillSite,
     Outage,
     Forbid,
+    ForbidPrivateQueue,
     ForeignReaderJoins,
     ForeignReaderLeaves,
     ScriptPublishes,
@@ -281,12 +284,13 @@ enum ReaderEvent {
 }
 
 impl ReaderEvent {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::StopConsumer,
         Self::StopAllConsumers,
         Self::KillSite,
         Self::Outage,
         Self::Forbid,
+        Self::ForbidPrivateQueue,
         Self::ForeignReaderJoins,
         Self::ForeignReaderLeaves,
         Self::ScriptPublishes,
@@ -304,6 +308,7 @@ impl ReaderEvent {
             Self::KillSite => mesh.kill_node(rng.choice(SITES).unwrap()).await,
             Self::Outage => mesh.broker().disconnect_node(node),
             Self::Forbid => mesh.broker().forbid_replies(node),
+            Self::ForbidPrivateQueue => mesh.broker().forbid_private_queue(node),
             Self::ForeignReaderJoins => mesh.broker().behaviour.has_foreign_reader = true,
             Self::ForeignReaderLeaves => mesh.broker().behaviour.has_foreign_reader = false,
             Self::ScriptPublishes => mesh.publish_lines(10),
@@ -311,13 +316,14 @@ impl ReaderEvent {
             Self::Repair => {
                 mesh.broker().restore_connectivity();
                 mesh.broker().behaviour.forbidden_nodes.clear();
+                mesh.broker().behaviour.nodes_without_private_queue.clear();
                 mesh.start_nodes().await;
             }
         }
     }
 }
 
-/// Checks that Graphite gets every line while the readers change, and that the links return to end-to-end mode.
+/// Checks that Graphite gets every line while the readers change, and that the links return to the private queue.
 async fn run_seed(seed: u64) {
     let rng = &mut Rng::with_seed(seed);
     let broker = BrokerBehaviour {
@@ -335,29 +341,28 @@ async fn run_seed(seed: u64) {
         .collect();
     eprintln!("PACKETBOAT_SEED={seed}: {settings:?} {events:?}");
 
-    // A fallback may count the broker's receipt as delivery, which Graphite then follows only some time later.
-    let may_fall_back =
-        |event: &ReaderEvent| matches!(event, ReaderEvent::Forbid | ReaderEvent::ForeignReaderJoins);
+    // On the named queue, the broker's receipt counts as delivery, which Graphite follows only some time later.
+    let may_move_back =
+        |event: &ReaderEvent| matches!(event, ReaderEvent::Forbid | ReaderEvent::ForbidPrivateQueue);
     let mut mesh = SimulatedDeployment::start(settings).await;
-    mesh.checks_watermarks = !events.iter().any(may_fall_back);
+    mesh.checks_watermarks = !events.iter().any(may_move_back);
 
-    // Without its reply queue, a site keeps no track of its messages. What a foreign reader takes while the consumers
-    // are away then looks like a purge.
-    let mut may_report_purge = false;
+    // What a foreign reader takes from the named queue while the consumers are away looks like a purge.
+    let has_foreign_reader = events
+        .iter()
+        .any(|event| matches!(event, ReaderEvent::ForeignReaderJoins));
+    let may_report_purge = has_foreign_reader && !mesh.checks_watermarks;
 
     for event in events {
         mesh.run_for_seconds(rng.u32(..300) >> rng.u8(..4)).await;
         event.apply(&mut mesh, rng).await;
-
-        let BrokerBehaviour { has_foreign_reader, forbidden_nodes, .. } = mesh.broker().behaviour.clone();
-        may_report_purge |= has_foreign_reader && SITES.iter().any(|&site| forbidden_nodes.contains(site));
     }
     mesh.run_for_seconds(rng.u32(..300)).await;
 
     ReaderEvent::ForeignReaderLeaves.apply(&mut mesh, rng).await;
     ReaderEvent::Repair.apply(&mut mesh, rng).await;
     mesh.run_for_seconds(600).await;
-    assert_eq!(mesh.modes(), [LinkMode::EndToEnd; 2]);
+    assert_eq!((mesh.private_link_count(), mesh.broker().unreadable_metrics), (2, 0));
 
     mesh.settings.site_rate = 0;
     mesh.wait_for_watermarks(300).await;

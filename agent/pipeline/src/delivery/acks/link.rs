@@ -1,0 +1,213 @@
+//! Starts the runs of a link that asks for acknowledgements, and decides when it moves to its other queue.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::time::Duration;
+
+use forwarder::endpoints::EndpointHealth;
+use forwarder::pace::CatchUpPacer;
+use forwarder::stomp::UpstreamSessionError;
+use forwarder::wire::SendSeqCounter;
+use forwarder::{Clock, Epoch};
+use spool::{LinkIndex, LinkMode, SpoolHandle};
+use tokio::time::{Instant, sleep};
+use topology::model::Link;
+
+use super::queue_choice::QueueChoice;
+use super::session::{MAX_RECONNECT_DELAY, RefusalBackoff};
+use super::window::AckWindow;
+use super::{AckTracker, LinkAckState, ReplyQueueDirection};
+
+/// A link to a broker that expects end-to-end acknowledgements for one of its queues.
+#[derive(Clone)]
+pub struct EndToEndAckLink {
+    /// Reports whether replies are arriving.
+    pub acks: AckTracker,
+    /// The name of the backlog.
+    pub name: String,
+    /// The broker's name in the topology.
+    pub broker: String,
+    /// Identifies the broker and the named queue.
+    pub broker_queue: String,
+    /// The destination of the private queue.
+    pub private_queue: String,
+    /// The link's settings from the topology.
+    pub settings: Link,
+    /// Retains the unacknowledged batches.
+    pub spool: SpoolHandle,
+    /// The backlog's index in `spool`.
+    pub link_index: LinkIndex,
+    /// The backlog's pacer, which follows the readers if they set the pace.
+    pub pacer: CatchUpPacer,
+    /// The link's record of its outages.
+    pub endpoint_health: EndpointHealth,
+    /// The node's clock.
+    pub clock: Clock,
+}
+
+impl fmt::Debug for EndToEndAckLink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("EndToEndAckLink").field(&self.name).finish()
+    }
+}
+
+impl EndToEndAckLink {
+    /// Call this before the first message of `run` is sent. Returns whether the run uses the private queue.
+    pub(crate) async fn start_run(&self, run: Epoch, send_seqs: &SendSeqCounter) -> bool {
+        let is_private = self.acks.private_queues.contains(&self.broker_queue).await;
+        self.spool.record_link_run_start(self.link_index, run);
+        self.pacer.set_feedback(None);
+
+        self.with_state(|state| {
+            // Watermarks publish a run whose receipts count, so it must not authenticate replies any longer.
+            if let Some(previous_run) = state.run.filter(|_| state.choice.mode() != LinkMode::EndToEnd) {
+                self.spool.forget_link_run(previous_run);
+            }
+
+            // Only what is known about the readers and the broker carries over from the previous run.
+            let previous = std::mem::take(state);
+            *state = LinkAckState {
+                readers: previous.readers,
+                choice: QueueChoice {
+                    is_private,
+                    counts_receipts: self.settings.negotiates_acks,
+                    ..previous.choice
+                },
+                named_acks: previous.named_acks,
+                broker: self.broker.clone(),
+                private_queue: self.private_queue.clone(),
+                run: Some(run),
+                send_seqs: Some(send_seqs.clone()),
+                window: AckWindow::new(is_private),
+                pacer: self.pacer.clone(),
+                endpoint_health: self.endpoint_health.clone(),
+                ..LinkAckState::default()
+            };
+            if state.choice.mode() != LinkMode::EndToEnd {
+                state.named_acks.watch_run(run);
+            }
+        });
+        self.update_mode();
+        is_private
+    }
+
+    /// Completes when the current run has to end, because the link moves. `probe` tests the private queue.
+    pub(crate) async fn wait_for_move<P>(&self, is_private: bool, probe: impl Fn() -> P)
+    where
+        P: Future<Output = Option<Result<(), UpstreamSessionError>>>,
+    {
+        let is_due = async {
+            if is_private {
+                self.wait_until(|state| state.choice.must_leave_private_queue()).await;
+            } else {
+                self.wait_for_access(probe).await;
+
+                let is_ordered = !self.settings.pacing.fresh_first;
+                self.wait_until(|state| {
+                    state.choice.is_offered() && state.has_named_queue_drained(is_ordered)
+                })
+                .await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = self.follow_mode() => match never {},
+            () = is_due => {}
+        }
+    }
+
+    /// Stores the queue for the next run.
+    pub(crate) async fn move_to(&self, is_private: bool) {
+        let queue = if is_private { "private" } else { "named" };
+        tracing::info!("link {}: moving to the {queue} queue", self.name);
+
+        let change = |queues: &mut std::collections::BTreeSet<String>| {
+            if is_private {
+                queues.insert(self.broker_queue.clone());
+            } else {
+                queues.remove(&self.broker_queue);
+            }
+        };
+        self.acks.private_queues.update(change).await;
+    }
+
+    /// Waits until a reader offers the private queue, and the broker accepts messages for it.
+    async fn wait_for_access<P>(&self, probe: impl Fn() -> P)
+    where
+        P: Future<Output = Option<Result<(), UpstreamSessionError>>>,
+    {
+        let mut backoff = RefusalBackoff::default();
+        loop {
+            self.wait_until(|state| state.choice.is_offered()).await;
+            match probe().await {
+                Some(Ok(())) => return self.set_refusal(None),
+                Some(Err(UpstreamSessionError::ErrorFrame(error))) => {
+                    self.set_refusal(Some(error));
+                    sleep(backoff.next_delay()).await;
+                }
+                // The link itself reports an unreachable broker.
+                Some(Err(_)) | None => sleep(MAX_RECONNECT_DELAY).await,
+            }
+        }
+    }
+
+    /// Records or clears the `error` with which the broker refuses messages for the private queue.
+    pub(super) fn set_refusal(&self, error: Option<String>) {
+        self.with_state(|state| state.choice.refusal = error);
+        self.acks.changed.notify_waiters();
+    }
+
+    async fn wait_until(&self, condition: impl Fn(&LinkAckState) -> bool) {
+        loop {
+            // Subscribe before polling, so that a change in between is not missed.
+            let next_change = self.acks.changed.notified();
+            if self.with_state(|state| condition(state)) == Some(true) {
+                return;
+            }
+            next_change.await;
+        }
+    }
+
+    async fn follow_mode(&self) -> Infallible {
+        loop {
+            let next_change = self.acks.changed.notified();
+            self.update_mode();
+            next_change.await;
+        }
+    }
+
+    /// Tells the spool what counts as delivery.
+    fn update_mode(&self) {
+        let is_reply_queue_refused = self.is_reply_queue_rejected();
+        self.with_state(|state| {
+            state.choice.is_reply_queue_refused = is_reply_queue_refused;
+            self.spool.set_link_mode(self.link_index, state.choice.mode());
+        });
+    }
+
+    /// For how long the link has been waiting for its readers without any acknowledgement.
+    pub(crate) fn reader_silence(&self) -> Duration {
+        let silence = self.with_state(|state| {
+            state.discount_outages();
+            (state.choice.mode() == LinkMode::EndToEnd).then(|| state.window.silence(Instant::now()))
+        });
+        silence.flatten().unwrap_or_default()
+    }
+
+    /// Runs `action` on the link's state under the lock. Returns `None` if a reload has removed the link.
+    pub(super) fn with_state<T>(&self, action: impl FnOnce(&mut LinkAckState) -> T) -> Option<T> {
+        let mut node_state = self.acks.state.lock();
+        let link_state = node_state.links.get_mut(&self.name)?;
+        Some(action(link_state))
+    }
+
+    /// Whether the broker lets this agent read its reply queue. `None` until it has responded.
+    pub(super) fn may_read_replies(&self) -> Option<bool> {
+        self.acks
+            .may_use_reply_queues(&self.broker, ReplyQueueDirection::Receive)
+    }
+
+    pub(super) fn is_reply_queue_rejected(&self) -> bool {
+        self.may_read_replies() == Some(false)
+    }
+}

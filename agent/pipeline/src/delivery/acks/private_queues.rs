@@ -1,0 +1,56 @@
+//! The state file that lists the broker queues from which this agent has moved to the private queue.
+//!
+//! Without the file, a link starts on the named queue, and moves again at the first reply.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::state_file;
+
+const FILE_NAME: &str = "private-queues-1.json";
+
+/// The content of the file. Queues are identified as in [`spool::SpoolLinkConfig::broker_queue`]. Cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct PrivateQueueStore(Arc<Mutex<(PathBuf, BTreeSet<String>)>>);
+
+impl PrivateQueueStore {
+    /// Reads the file in `dir`. Call this before any link starts.
+    pub async fn load(&self, dir: &Path) {
+        let path = dir.join(FILE_NAME);
+        let queues = match state_file::read(&path).await {
+            Ok(json) => serde_json::from_slice(&json).unwrap_or_else(|error| {
+                tracing::warn!(file = %path.display(), %error, "cannot read the file; links start on their named queues");
+                BTreeSet::new()
+            }),
+            Err(_) => BTreeSet::new(),
+        };
+        *self.0.lock().await = (path, queues);
+    }
+
+    /// Forgets the queues for which the topology no longer has acknowledgements.
+    pub async fn retain(&self, acknowledged_queues: &[&str]) {
+        self.update(|queues| queues.retain(|queue| acknowledged_queues.contains(&queue.as_str())))
+            .await;
+    }
+
+    pub(super) async fn contains(&self, queue: &str) -> bool {
+        self.0.lock().await.1.contains(queue)
+    }
+
+    pub(super) async fn update(&self, change: impl FnOnce(&mut BTreeSet<String>)) {
+        let (path, queues) = &mut *self.0.lock().await;
+        let previous_queues = queues.clone();
+        change(queues);
+        if *queues == previous_queues {
+            return;
+        }
+
+        let write = async { state_file::replace_atomically(path, serde_json::to_vec(queues)?).await };
+        if let Err(error) = write.await {
+            tracing::warn!(file = %path.display(), %error, "cannot save which links use a private queue");
+        }
+    }
+}

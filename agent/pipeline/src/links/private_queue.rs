@@ -1,0 +1,61 @@
+//! Subscribes a reader to its private queue, beside the named queue.
+//!
+//! The subscription has its own session, because a broker ends a session with its refusal. That is no failure of the
+//! link: the reader tells the agents, which then keep to the named queue, and tries again later.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forwarder::LinkWatch;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::delivery::acks::session::RefusalBackoff;
+use crate::delivery::reader::ReaderDeliveryObserver;
+use crate::links::subscriber::SubscriptionConnector;
+
+/// A single ERROR may only mean that the broker is shutting down, so it counts if it is repeated after this delay.
+const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
+
+/// Runs `consume` on the private `queue` until `stop`. `named` is the subscriber of the named queue.
+pub(super) async fn consume_private_queue<F: Future<Output = ()>>(
+    named: SubscriptionConnector,
+    queue: Option<&str>,
+    observer: &Arc<ReaderDeliveryObserver>,
+    watch: &LinkWatch,
+    stop: &CancellationToken,
+    consume: impl Fn(SubscriptionConnector, LinkWatch, CancellationToken) -> F,
+) {
+    let Some(queue) = queue else { return };
+
+    // `None` unless the last response was an ERROR.
+    let refusals = Arc::new(Mutex::new(None::<RefusalBackoff>));
+    while !stop.is_cancelled() {
+        let stop_attempt = stop.child_token();
+        let on_response = {
+            let (queue, observer) = (queue.to_owned(), Arc::clone(observer));
+            let (refusals, stop_attempt) = (Arc::clone(&refusals), stop_attempt.clone());
+            move |response: Result<(), String>| {
+                if response.is_ok() {
+                    *refusals.lock() = None;
+                } else {
+                    stop_attempt.cancel();
+                }
+                if response.is_ok() || refusals.lock().is_some() {
+                    observer.on_private_subscription(&queue, Some(response));
+                }
+            }
+        };
+        let subscriber = named.for_private_queue(queue, Arc::new(on_response));
+        Box::pin(consume(subscriber, watch.for_private_queue(), stop_attempt)).await;
+
+        let delay = refusals
+            .lock()
+            .as_mut()
+            .map_or(CONFIRMATION_DELAY, RefusalBackoff::next_delay);
+        refusals.lock().get_or_insert_default();
+        stop.run_until_cancelled(sleep(delay)).await;
+    }
+    observer.on_private_subscription(queue, None);
+}

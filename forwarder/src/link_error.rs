@@ -75,10 +75,8 @@ pub enum NetworkFailure {
 /// A cause that a broker reports in an ERROR frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BrokerErrorKind {
-    /// The user lacks a permission on Artemis.
+    /// The user lacks a permission on Artemis or ActiveMQ Classic.
     NoPermission,
-    /// The user lacks a permission on ActiveMQ Classic.
-    NotAuthorized,
     /// The RabbitMQ queue exists with different arguments.
     QueueArgumentsMismatch,
     /// The user lacks a permission on RabbitMQ.
@@ -94,8 +92,7 @@ pub enum BrokerErrorKind {
 impl LinkErrorKind {
     /// Whether a broker does not let the user send to a queue, or read it.
     pub fn is_missing_permission(self) -> bool {
-        use BrokerErrorKind::{AccessRefused, NoPermission, NotAuthorized};
-        matches!(self, Self::Broker(AccessRefused | NoPermission | NotAuthorized))
+        matches!(self, Self::Broker(BrokerErrorKind::AccessRefused | BrokerErrorKind::NoPermission))
     }
 }
 

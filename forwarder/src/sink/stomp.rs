@@ -67,11 +67,11 @@ pub trait EndToEndAckRequester: fmt::Debug + Send + Sync {
     /// between.
     fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane>;
 
-    /// The raw size of a columnar message that suits the readers' speed, or `None` if another program may read it.
+    /// The raw size of a columnar message that suits the readers' speed, if it is known.
     fn columnar_message_bytes(&self) -> Option<usize>;
 
-    /// The encoding of a message that starts with `batch`, if it cannot be columnar.
-    fn fallback_encoding(&self, batch: &Batch) -> model::LinkEncoding;
+    /// Whether text would lose data in `batch` that the database can store, and the user has not asked for text.
+    fn must_not_be_text(&self, batch: &Batch) -> bool;
 }
 
 /// The destination, the headers and the limits of a sink.
@@ -204,10 +204,7 @@ impl StompSink {
             };
         }
         // An agent accepts only one batch per SEND, even if the topology lists it as a broker.
-        if settings.encoding == model::LinkEncoding::Columnar
-            && upstream.is_packetboat_node()
-            && settings.acks.is_none()
-        {
+        if settings.encoding == model::LinkEncoding::Columnar && upstream.is_packetboat_node() {
             settings.encoding = model::LinkEncoding::RemoteWrite;
         }
         if settings.is_agent && !upstream.accepts_encoding(wire::WATERMARK_CAPABILITY) {
@@ -298,18 +295,17 @@ impl StompSink {
     fn start_send(&self, lease: Lease) -> CoalescingSend {
         let StompSinkSettings { encoding, acks, window, .. } = &self.settings;
         if *encoding != model::LinkEncoding::Columnar {
-            return CoalescingSend::new(lease, *encoding);
+            let is_binary = acks.as_ref().is_some_and(|acks| acks.must_not_be_text(lease.batch()));
+            let encoding = if is_binary {
+                model::LinkEncoding::RemoteWrite
+            } else {
+                *encoding
+            };
+            return CoalescingSend::new(lease, encoding);
         }
 
-        let mut max_bytes = UNPACED_COLUMNAR_RAW_BYTES;
-        if let Some(acks) = acks {
-            let is_broker = !self.connection.connected_frame().is_packetboat_node();
-            let Some(reader_limit) = acks.columnar_message_bytes().filter(|_| is_broker) else {
-                let encoding = acks.fallback_encoding(lease.batch());
-                return CoalescingSend::new(lease, encoding);
-            };
-            max_bytes = reader_limit;
-        }
+        let reader_limit = acks.as_ref().and_then(|acks| acks.columnar_message_bytes());
+        let max_bytes = reader_limit.unwrap_or(UNPACED_COLUMNAR_RAW_BYTES);
 
         // On a slow path, a message larger than the window delays fresh metrics. A paced link can afford that briefly,
         // because its path is idle between the messages.

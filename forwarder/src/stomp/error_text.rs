@@ -10,7 +10,7 @@ pub const DRAINED_MESSAGE: &str = "this agent is being drained, and takes no new
 /// Case is ignored. RabbitMQ always has its error code in the `message` header, but only some releases repeat it in the body.
 const ERROR_PHRASES: [(&str, LinkErrorKind); 10] = [
     ("does not have permission", LinkErrorKind::Broker(BrokerErrorKind::NoPermission)),
-    ("is not authorized to", LinkErrorKind::Broker(BrokerErrorKind::NotAuthorized)),
+    ("is not authorized to", LinkErrorKind::Broker(BrokerErrorKind::NoPermission)),
     ("inequivalent arg", LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch)),
     ("access_refused", LinkErrorKind::Broker(BrokerErrorKind::AccessRefused)),
     ("max-disk-usage", LinkErrorKind::Broker(BrokerErrorKind::DiskFull)),
@@ -33,11 +33,6 @@ pub(crate) fn classify_error_text(text: &str) -> Option<LinkErrorKind> {
 /// Whether RabbitMQ reports that a queue was not found. It also reports this while the queue's node is down.
 pub(crate) fn is_queue_not_found(text: &str) -> bool {
     text.to_ascii_lowercase().contains("not_found")
-}
-
-/// Whether RabbitMQ reports that a queue is no stream.
-pub(crate) fn is_stream_offset_rejected(text: &str) -> bool {
-    text.contains("x-stream-offset")
 }
 
 #[cfg(test)]

@@ -61,6 +61,8 @@ use self::window::{AckWindow, ReaderAckProgress};
 
 /// A reader counts as silent after this long without a reply. That is two missed keepalives.
 const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
+/// A reader that is running replies within this time.
+const FIRST_REPLY_DELAY: Duration = Duration::from_secs(3);
 /// After this long, the readers have received a watermark and saved it.
 const ESTABLISHMENT_DELAY: Duration = Duration::from_secs(90);
 /// The number of copies of a watermark if a reader has been missing them.
@@ -70,7 +72,7 @@ const MAX_WATERMARK_COPIES: usize = 32;
 #[derive(Debug, Clone, Default)]
 pub struct AckTracker {
     state: Arc<Mutex<AckTrackerState>>,
-    /// Notified after each reply, and when a broker accepts or rejects the use of a queue.
+    /// Notified after each reply, and when a broker starts or stops refusing a queue.
     changed: Arc<Notify>,
     /// Which links use their private queue.
     pub private_queues: PrivateQueueStore,
@@ -82,10 +84,8 @@ struct AckTrackerState {
     links: BTreeMap<String, LinkAckState>,
     /// The broker's error, by broker and direction.
     rejections: BTreeMap<(String, ReplyQueueDirection), String>,
-    /// The brokers that have accepted the use of a reply queue, and have not rejected it since.
-    acceptances: BTreeSet<(String, ReplyQueueDirection)>,
-    /// The broker's response to each of this node's subscriptions to a private queue, by broker and queue.
-    private_subscriptions: BTreeMap<(String, String), Result<(), String>>,
+    /// The errors with which brokers refuse this node's subscriptions to private queues, by broker and queue.
+    private_refusals: BTreeMap<(String, String), String>,
     /// The brokers without an `acks` setting.
     negotiating_brokers: BTreeSet<String>,
     /// When each broker has stopped confirming this node's replies.
@@ -118,9 +118,6 @@ pub struct AcksView {
     /// For each link on its named queue, the readers that do not read the private queue, if no other reader does.
     #[serde(skip)]
     pub readers_without_private_queue: BTreeMap<String, Vec<String>>,
-    /// The brokers at which this node reads a private queue.
-    #[serde(skip)]
-    pub private_queue_brokers: BTreeSet<String>,
     /// The private queues that this node may not use, each with its destination.
     #[serde(skip)]
     pub private_queue_refusals: Vec<(String, ReplyQueueRejection)>,
@@ -242,26 +239,12 @@ impl AckTracker {
         }
     }
 
-    /// Whether `broker` lets this node use reply queues. `None` until it has responded.
-    pub(crate) fn may_use_reply_queues(&self, broker: &str, direction: ReplyQueueDirection) -> Option<bool> {
-        let state = self.state.lock();
-        let key = (broker.to_owned(), direction);
-        if state.rejections.contains_key(&key) {
-            return Some(false);
-        }
-        state.acceptances.contains(&key).then_some(true)
-    }
-
-    /// Waits until `broker` has accepted or rejected the use of a reply queue. Cancel-safe.
-    pub(crate) async fn wait_for_reply_queue_verdict(&self, broker: &str, direction: ReplyQueueDirection) {
-        loop {
-            // Subscribe before polling, so that a change in between is not missed.
-            let next_change = self.changed.notified();
-            if self.may_use_reply_queues(broker, direction).is_some() {
-                return;
-            }
-            next_change.await;
-        }
+    /// Whether `broker` does not let this node use reply queues.
+    pub(crate) fn is_reply_queue_rejected(&self, broker: &str, direction: ReplyQueueDirection) -> bool {
+        self.state
+            .lock()
+            .rejections
+            .contains_key(&(broker.to_owned(), direction))
     }
 
     fn is_negotiating(&self, broker: &str) -> bool {
@@ -305,14 +288,10 @@ impl AckTracker {
         for ((broker, direction), error) in state.rejections.clone() {
             view.refusals.push(ReplyQueueRejection { broker, direction, error });
         }
-        for ((broker, queue), response) in state.private_subscriptions.clone() {
-            if let Err(error) = response {
-                let direction = ReplyQueueDirection::Receive;
-                view.private_queue_refusals
-                    .push((queue, ReplyQueueRejection { broker, direction, error }));
-            } else {
-                view.private_queue_brokers.insert(broker);
-            }
+        for ((broker, queue), error) in state.private_refusals.clone() {
+            let direction = ReplyQueueDirection::Receive;
+            view.private_queue_refusals
+                .push((queue, ReplyQueueRejection { broker, direction, error }));
         }
         for (broker, since) in &state.blocked_since {
             view.blocking_brokers.insert(broker.clone(), since.elapsed());
@@ -320,19 +299,12 @@ impl AckTracker {
         view
     }
 
-    /// Records or clears the `response` of `broker` to this node's subscription to the private `queue`.
-    pub(crate) fn set_private_subscription(
-        &self,
-        broker: &str,
-        queue: &str,
-        response: Option<Result<(), String>>,
-    ) {
-        let subscriptions = &mut self.state.lock().private_subscriptions;
+    /// Records or clears the `error` with which `broker` refuses this node's subscription to the private `queue`.
+    pub(crate) fn set_private_refusal(&self, broker: &str, queue: &str, error: Option<String>) {
+        let refusals = &mut self.state.lock().private_refusals;
         let key = (broker.to_owned(), queue.to_owned());
-        match response {
-            Some(response) => subscriptions.insert(key, response),
-            None => subscriptions.remove(&key),
-        };
+        refusals.remove(&key);
+        refusals.extend(error.map(|error| (key, error)));
     }
 
     /// Records that `broker` has confirmed no reply `since` then. An earlier start is kept.
@@ -353,17 +325,11 @@ impl AckTracker {
         let mut state = self.state.lock();
         let key = (broker.to_owned(), direction);
         if let Some(error) = error {
-            state.acceptances.remove(&key);
             state.rejections.insert(key, error);
         } else {
             state.rejections.remove(&key);
         }
         self.changed.notify_waiters();
-    }
-
-    fn record_reply_queue_acceptance(&self, broker: &str, direction: ReplyQueueDirection) {
-        self.state.lock().acceptances.insert((broker.to_owned(), direction));
-        self.set_reply_queue_rejection(broker, direction, None);
     }
 
     /// The lines that the reader has rejected since its previous `reply`, for each backlog that it reads.
@@ -405,6 +371,25 @@ impl AckTracker {
 }
 
 impl LinkAckState {
+    /// Whether `lane` may send another batch.
+    fn poll_may_send(&mut self, lane: Lane) -> bool {
+        // If the readers are running, a new link moves before it has sent anything. Otherwise the backlog waits for the
+        // move, which also lets the named queue drain.
+        let is_new = self.ready_since.get_or_insert_with(Instant::now).elapsed() < FIRST_REPLY_DELAY;
+        let may_move = !self.choice.is_private && !self.choice.is_denied();
+        if (is_new && may_move) || (lane == Lane::Backlog && self.is_about_to_move()) {
+            return false;
+        }
+
+        // The readers of the named queue may be unable to reply.
+        let expects_replies = self.choice.is_private || self.readers.values().any(Option::is_some);
+        if !expects_replies || self.choice.mode() != LinkMode::EndToEnd {
+            return true;
+        }
+        self.discount_outages();
+        self.window.poll_may_send(lane, Instant::now())
+    }
+
     /// Whether the link only waits for its messages to leave the named queue, from which a reader is taking them.
     fn is_about_to_move(&self) -> bool {
         let has_active_reader = self.readers.values().any(|&time| is_within_silence_timeout(time));
@@ -464,8 +449,6 @@ impl LinkAckState {
             acked_ranges: messages.done.ranges(run),
             latest_arrivals,
             is_busy: self.is_reader_busy,
-            has_competitor_without_replies: !self.choice.is_private
-                && self.readers.values().any(Option::is_none),
         };
         self.discount_outages();
         self.window.on_reply(&progress, now);

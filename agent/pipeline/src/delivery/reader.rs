@@ -34,8 +34,6 @@ use written::WrittenBatchIdCache;
 
 /// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a consumer delays its subscription for the receipt of its first reply.
-const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The kind of node that reads a queue.
 pub(crate) enum ReaderDedupStrategy {
@@ -105,17 +103,6 @@ impl ReaderDeliveryObserver {
         self
     }
 
-    /// Waits briefly for the broker's response to the first replies, which decides who has to hold the metrics.
-    pub(crate) async fn wait_for_first_replies(&self) {
-        if self.replier.has_recipients() {
-            let verdict = self
-                .delivery
-                .acks
-                .wait_for_reply_queue_verdict(&self.upstream_name, ReplyQueueDirection::Send);
-            timeout(FIRST_REPLY_TIMEOUT, verdict).await.ok();
-        }
-    }
-
     /// Runs `subscription`, and sends the end-to-end acknowledgements for its messages over the sessions of `broker`.
     pub(crate) async fn run_with_acks(
         &self,
@@ -140,16 +127,17 @@ impl ReaderDeliveryObserver {
         if let Some(response) = &response {
             self.replier.set_reads_private_queue(queue, response.is_ok());
         }
+        let error = response.and_then(Result::err);
         self.delivery
             .acks
-            .set_private_subscription(&self.upstream_name, queue, response);
+            .set_private_refusal(&self.upstream_name, queue, error);
     }
 
-    /// Whether the broker lets this node send replies. `None` until it has responded to one.
-    fn may_reply(&self) -> Option<bool> {
+    /// Whether the broker does not let this node send replies.
+    fn is_denied_replies(&self) -> bool {
         self.delivery
             .acks
-            .may_use_reply_queues(&self.upstream_name, ReplyQueueDirection::Send)
+            .is_reply_queue_rejected(&self.upstream_name, ReplyQueueDirection::Send)
     }
 
     /// The key for tracking and counting batches from `origin`. Origins that the topology does not expect share the
@@ -240,7 +228,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         ack_requester: Option<&str>,
     ) -> Option<BoxFuture<'static, ()>> {
         // A request for a replay travels in a reply.
-        let site = ack_requester.filter(|_| self.may_reply() == Some(true));
+        let site = ack_requester.filter(|_| !self.is_denied_replies());
         self.copies.as_ref()?.keep_if_needed(batch, site)
     }
 
@@ -319,14 +307,14 @@ impl ReceivedWatermark for SubscriptionWatermark {
             .watermarks
             .on_watermark_arrived(&self.watermark, clocks.offset_of(sender, now), now.wall);
         delivery.replays.on_watermark(&self.watermark, now.wall);
-        if self.reader.may_reply() == Some(false) {
+        if self.reader.is_denied_replies() {
             delivery.replays.on_source_unreachable(sender);
         }
     }
 
     fn apply(self: Box<Self>) {
         let Self { reader, mut watermark } = *self;
-        if watermark.replays.is_none() || reader.may_reply() == Some(false) {
+        if watermark.replays.is_none() || reader.is_denied_replies() {
             reader
                 .delivery
                 .watermarks

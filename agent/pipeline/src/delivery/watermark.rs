@@ -290,6 +290,8 @@ impl WatermarkTracker {
     /// Makes a `watermark` rest on the broker's receipts alone, if the readers of its queue cannot compare their
     /// records. Call this only if they cannot reply to its sender either.
     pub(crate) fn trust_receipts_if_unverifiable(&self, watermark: &mut WatermarkMessage) {
+        watermark.claim.is_provisional = false;
+
         let state = self.0.lock();
         if let Some(feed) = state
             .feeds
@@ -299,7 +301,6 @@ impl WatermarkTracker {
         {
             // After a move to the private queue, the watermarks still list these messages.
             watermark.acknowledged = std::mem::take(&mut watermark.claim.send_seqs);
-            watermark.claim.is_provisional = false;
         }
     }
 

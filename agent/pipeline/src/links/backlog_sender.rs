@@ -172,6 +172,11 @@ impl BacklogSendTask {
         let named_settings = |lane| self.stomp_settings(upstream, lane, Some(send_seqs.clone()));
         let private_settings = |lane| StompSinkSettings {
             queue: acks.private_queue.clone(),
+            encoding: if self.link.is_encoding_explicit {
+                self.link.encoding
+            } else {
+                LinkEncoding::Columnar
+            },
             avoids_empty_messages: false,
             ..named_settings(lane)
         };
@@ -198,17 +203,10 @@ impl BacklogSendTask {
 
         // The outstanding receipts still belong to the old queue.
         sending.await?;
-        acks.move_to(!is_private).await;
+        let queue = if is_private { "named" } else { "private" };
+        tracing::info!("link {}: moving to the {queue} queue", acks.name);
+        acks.acks.private_queues.set(&acks.broker_queue, !is_private).await;
         Ok(true)
-    }
-
-    /// The best encoding that the link may use. With acknowledgements, its queue decides whether it does.
-    fn encoding(&self) -> LinkEncoding {
-        if self.acks.is_some() && !self.link.is_encoding_explicit {
-            LinkEncoding::Columnar
-        } else {
-            self.link.encoding
-        }
     }
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know
@@ -250,7 +248,7 @@ impl BacklogSendTask {
             queue: self.destination.clone(),
             mesh: self.mesh.as_str().into(),
             node: self.node.as_str().into(),
-            encoding: self.encoding(),
+            encoding: self.link.encoding,
             is_agent: upstream.is_agent,
             avoids_empty_messages: upstream.is_external,
             send_headers: upstream.send_headers.clone(),

@@ -7,7 +7,6 @@ use access::users::TrustedPeer;
 use forwarder::sink::store::{BatchStoreError, BatchStoreSink, CommitFuture, SinkBatchStore};
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with_reconnect};
-use futures_util::future::join_all;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::SessionCommitChain;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +17,7 @@ use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::{FailoverConnector, StompDialer};
-use crate::links::private_queue::consume_private_queue;
+use crate::links::private_queue::consume_both_queues;
 use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::validator::IntakeLineValidator;
@@ -131,22 +130,14 @@ impl CollectLinkTask {
             let backoff = ReconnectBackoff::default;
             async move { consume_with_reconnect(spool, backoff(), subscriber, backoff(), &watch, &stop).await }
         };
-        let lanes = subscribers
-            .iter()
-            .map(|subscriber| collect_lane(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
-        let lanes: Vec<_> = lanes.collect();
-        let collect = async {
-            let named = subscribers[0].clone();
-            let private = consume_private_queue(
-                named,
-                private_queue.as_deref(),
-                &self.observer,
-                watch,
-                &stop,
-                collect_lane,
-            );
-            tokio::join!(biased; private, join_all(lanes));
-        };
+        let collect = consume_both_queues(
+            subscribers,
+            private_queue.as_deref(),
+            &self.observer,
+            watch,
+            &stop,
+            collect_lane,
+        );
 
         self.observer
             .run_with_acks(collect, failover.for_replies(), watch.endpoint_health())

@@ -19,7 +19,6 @@ use forwarder::{
     pump_with_reconnect,
 };
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
 use line::InputKind;
 use spool::{
     LinkIndex, LinkSet, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig, SpoolReadError,
@@ -37,7 +36,7 @@ use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
-use crate::links::private_queue::consume_private_queue;
+use crate::links::private_queue::consume_both_queues;
 use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::uplink::{
@@ -130,17 +129,8 @@ impl ConsumerTask {
             let connector = self.database_connector(network, &watch);
             async move { connector.run_send_job(LaneConsumer { subscriber, watch, stop }).await }
         };
-        let lanes = subscribers
-            .iter()
-            .map(|subscriber| consume_lane(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
-        let lanes: Vec<_> = lanes.collect();
-        let consume = async {
-            observer.wait_for_first_replies().await;
-            let named = subscribers[0].clone();
-            let private =
-                consume_private_queue(named, private_queue.as_deref(), &observer, watch, stop, consume_lane);
-            tokio::join!(biased; private, join_all(lanes));
-        };
+        let consume =
+            consume_both_queues(subscribers, private_queue.as_deref(), &observer, watch, stop, consume_lane);
 
         tokio::select! {
             biased;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::LinkWatch;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -18,44 +19,51 @@ use crate::links::subscriber::SubscriptionConnector;
 /// A single ERROR may only mean that the broker is shutting down, so it counts if it is repeated after this delay.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 
-/// Runs `consume` on the private `queue` until `stop`. `named` is the subscriber of the named queue.
-pub(super) async fn consume_private_queue<F: Future<Output = ()>>(
-    named: SubscriptionConnector,
+/// Runs `consume` for each of the `subscribers` of the named queue, and for the private `queue`, until `stop`.
+pub(super) async fn consume_both_queues<F: Future<Output = ()>>(
+    subscribers: Vec<SubscriptionConnector>,
     queue: Option<&str>,
     observer: &Arc<ReaderDeliveryObserver>,
     watch: &LinkWatch,
     stop: &CancellationToken,
     consume: impl Fn(SubscriptionConnector, LinkWatch, CancellationToken) -> F,
 ) {
-    let Some(queue) = queue else { return };
-
-    // `None` unless the last response was an ERROR.
-    let refusals = Arc::new(Mutex::new(None::<RefusalBackoff>));
-    while !stop.is_cancelled() {
-        let stop_attempt = stop.child_token();
-        let on_response = {
-            let (queue, observer) = (queue.to_owned(), Arc::clone(observer));
-            let (refusals, stop_attempt) = (Arc::clone(&refusals), stop_attempt.clone());
-            move |response: Result<(), String>| {
-                if response.is_ok() {
-                    *refusals.lock() = None;
-                } else {
-                    stop_attempt.cancel();
-                }
-                if response.is_ok() || refusals.lock().is_some() {
-                    observer.on_private_subscription(&queue, Some(response));
-                }
-            }
-        };
-        let subscriber = named.for_private_queue(queue, Arc::new(on_response));
-        Box::pin(consume(subscriber, watch.for_private_queue(), stop_attempt)).await;
-
-        let delay = refusals
-            .lock()
-            .as_mut()
-            .map_or(CONFIRMATION_DELAY, RefusalBackoff::next_delay);
-        refusals.lock().get_or_insert_default();
-        stop.run_until_cancelled(sleep(delay)).await;
+    let mut lanes = Vec::new();
+    for subscriber in &subscribers {
+        lanes.push(consume(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
     }
-    observer.on_private_subscription(queue, None);
+    let private = async {
+        let Some(queue) = queue else { return };
+
+        // `None` unless the last response was an ERROR.
+        let refusals = Arc::new(Mutex::new(None::<RefusalBackoff>));
+        while !stop.is_cancelled() {
+            let stop_attempt = stop.child_token();
+            let on_response = {
+                let (queue, observer) = (queue.to_owned(), Arc::clone(observer));
+                let (refusals, stop_attempt) = (Arc::clone(&refusals), stop_attempt.clone());
+                move |response: Result<(), String>| {
+                    if response.is_ok() {
+                        *refusals.lock() = None;
+                    } else {
+                        stop_attempt.cancel();
+                    }
+                    if response.is_ok() || refusals.lock().is_some() {
+                        observer.on_private_subscription(&queue, Some(response));
+                    }
+                }
+            };
+            let subscriber = subscribers[0].for_private_queue(queue, Arc::new(on_response));
+            Box::pin(consume(subscriber, watch.for_private_queue(), stop_attempt)).await;
+
+            let delay = refusals
+                .lock()
+                .as_mut()
+                .map_or(CONFIRMATION_DELAY, RefusalBackoff::next_delay);
+            refusals.lock().get_or_insert_default();
+            stop.run_until_cancelled(sleep(delay)).await;
+        }
+        observer.on_private_subscription(queue, None);
+    };
+    tokio::join!(biased; private, join_all(lanes));
 }

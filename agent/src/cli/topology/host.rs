@@ -1,8 +1,6 @@
 //! `packetboat topology check --node`: preflight checks for running a node on this host. Verifies that the node can
 //! read its files, bind its ports, write its spool, log in to its upstreams, use their queues and query graphite-web.
 
-mod private_queues;
-
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::future::ready;
@@ -13,9 +11,9 @@ use std::time::Duration;
 
 use ::topology::flows::{OutboundConnection, OutboundServerSettings};
 use ::topology::model::{
-    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, GraphiteConfirmMode, Mesh,
+    AgentOrConsumer, BacklogId, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, GraphiteConfirmMode, Mesh,
     NodeSettingsRef, PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream,
-    is_same_or_parent_link, reply_queue_name,
+    private_queue_name, reply_queue_name,
 };
 use access::clients::bind;
 use access::users::check_hash_file;
@@ -23,13 +21,16 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
 use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp, find_own_listener, is_send_queue_hidden};
 use forwarder::sink::prometheus;
+use forwarder::sink::stomp::queue::check_may_send;
 use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
 use forwarder::tls::{CertificateWithKey, TrustStore};
 use futures_util::future::{LocalBoxFuture, join_all};
 use inputs::graphite::{UnixSocketError, is_stale_socket};
 use inputs::poll::munin::MuninConnection;
 use inputs::poll::prometheus as exporters;
-use pipeline::delivery::{AckReply, ReplyQueueDirection, reply_queue_remedy, subscribe_to_replies};
+use pipeline::delivery::{
+    AckReply, ReplyQueueDirection, private_queue_remedy, reply_queue_remedy, subscribe_to_replies,
+};
 use pipeline::links::consumer_spool_config;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
@@ -92,7 +93,6 @@ pub(in crate::cli) fn collect_check_outcomes(
     let mut all_checks = build_host_checks(node, replaced_pid);
     all_checks.extend(build_graphite_web_checks(node));
     all_checks.extend(build_reply_queue_checks(mesh, node));
-    all_checks.extend(private_queues::build_checks(mesh, node));
     all_checks.extend(build_sender_verification_checks(mesh, node));
 
     let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
@@ -268,7 +268,7 @@ fn build_graphite_web_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_
     checks
 }
 
-/// Returns a check for each reply queue that `node` uses for end-to-end acknowledgements.
+/// Returns a check for each queue that `node` needs for end-to-end acknowledgements.
 fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<PreflightCheck<'m>> {
     let view = mesh.context_for_node(node.name);
     let (links, sources) = match node.definition {
@@ -284,17 +284,26 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<P
     };
 
     // The node receives acknowledgements on its own reply queue.
+    let mut checks = Vec::new();
     let mut queues = BTreeMap::new();
     for link in links {
-        let is_acknowledged = view
-            .end_to_end_backlogs
-            .keys()
-            .any(|backlog| is_same_or_parent_link(&link.name, backlog));
-        if is_acknowledged && let Upstream::Stomp(upstream) = &link.upstream {
-            let queue = reply_queue_name(&mesh.name, node.name);
-            queues
-                .entry((link.to.concat(), queue, ReplyQueueDirection::Receive))
-                .or_insert(upstream);
+        let Upstream::Stomp(upstream) = &link.upstream else {
+            continue;
+        };
+        for mapping in link.queues.iter() {
+            let backlog = BacklogId::for_link(&link.name, &mapping.queue, &mesh.queue).to_string();
+            if !view.end_to_end_backlogs.contains_key(&backlog) {
+                continue;
+            }
+
+            let reply_queue = reply_queue_name(&mesh.name, node.name);
+            let key = (link.to.concat(), reply_queue.clone(), ReplyQueueDirection::Receive);
+            queues.entry(key).or_insert(upstream);
+
+            let queue = private_queue_name(&mesh.name, &mapping.destination);
+            let subject = format!("{queue} on {}", link.to.concat());
+            let result = check_private_queue(upstream, queue, reply_queue, node.name);
+            checks.push(PreflightCheck::new(CheckKind::PrivateQueue, subject, result));
         }
     }
 
@@ -308,7 +317,6 @@ fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<P
         }
     }
 
-    let mut checks = Vec::new();
     for ((broker, queue, direction), upstream) in queues {
         let subject = format!("{queue} on {broker}");
         let may_fall_back = view.negotiating_brokers.contains(&broker);
@@ -343,6 +351,28 @@ fn build_sender_verification_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) 
         }));
     }
     checks
+}
+
+/// Sends a probe to the private `queue`. An account that may use only the named queue is a supported setup. An account
+/// with a `reply_queue` was meant to have end-to-end acknowledgements, so for it a missing grant is a fault.
+async fn check_private_queue(
+    upstream: &StompUpstream,
+    queue: String,
+    reply_queue: String,
+    node: &str,
+) -> Result<String> {
+    let connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
+    let error = match check_may_send(connection, &queue, &upstream.send_headers).await {
+        Err(UpstreamSessionError::ErrorFrame(error)) => error,
+        result => return Ok(result.map(|()| "this node can send metrics".to_owned())?),
+    };
+
+    let may_fall_back = false;
+    let replies =
+        check_reply_queue(upstream, reply_queue, ReplyQueueDirection::Receive, may_fall_back, node).await;
+    let remedy = private_queue_remedy(&error, &queue);
+    ensure!(replies.is_err(), "{error}. {remedy}");
+    Ok(format!("denied, so the named queue will be used. {remedy}"))
 }
 
 /// Subscribes to a reply queue without consuming from it, or sends it an empty reply.

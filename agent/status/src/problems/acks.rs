@@ -106,14 +106,17 @@ fn private_queue_problem(queue: &str, refusal: &ReplyQueueRejection) -> StatusPr
 
     let subject = ProblemSubject::Other(format!("queue {queue} on {broker}"));
     let error_text = replace_backticks(error);
-    let remedy = format!("{error_text}. {}", private_queue_remedy(error, queue, *direction));
+    let remedy = format!("{error_text}. {}", private_queue_remedy(error, queue));
     StatusProblem::new(ProblemKind::LinkFallenBack, severity, subject, text.to_owned(), remedy)
 }
 
 fn ack_rejection_problem(status: &NodeStatus, rejection: &ReplyQueueRejection) -> StatusProblem {
     let ReplyQueueRejection { broker, direction, error } = rejection;
-    let has_fallback = status.acks.negotiating_brokers.contains(broker)
-        && !status.acks.private_queue_brokers.contains(broker);
+    // A reader that may read the private queue stops the sites that send there.
+    let mut private_refusals = status.acks.private_queue_refusals.iter();
+    let is_on_named_queue = *direction == ReplyQueueDirection::Receive
+        || private_refusals.any(|(_, refusal)| refusal.broker == *broker);
+    let has_fallback = is_on_named_queue && status.acks.negotiating_brokers.contains(broker);
     let severity = if has_fallback {
         Severity::Info
     } else {

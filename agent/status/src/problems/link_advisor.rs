@@ -300,10 +300,7 @@ impl LinkRemedyAdvisor {
         let host = &self.host;
         match error {
             BrokerErrorKind::NoPermission => {
-                format!("On {host}, grant the link's user this permission in the `security-setting` of broker.xml")
-            }
-            BrokerErrorKind::NotAuthorized => {
-                format!("On {host}, grant the link's user this permission in an `authorizationEntry` of activemq.xml")
+                format!("On {host}, grant the link's user this permission in the `security-setting` of broker.xml, or the `authorizationEntry` of activemq.xml")
             }
             BrokerErrorKind::QueueArgumentsMismatch => {
                 "The queue was created with different headers: correct the broker's `headers` in the topology, or \

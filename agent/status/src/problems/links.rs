@@ -145,9 +145,9 @@ fn link_outage_kind(status: &NodeStatus, link: &LinkStatusView) -> ProblemKind {
         _ if link.state == LinkState::Down && has_expired_certificate => ProblemKind::LinkCertificateExpired,
         LinkErrorKind::LoginRejected
         | LinkErrorKind::Database(401 | 403)
-        | LinkErrorKind::Broker(
-            BrokerErrorKind::NoPermission | BrokerErrorKind::NotAuthorized | BrokerErrorKind::AccessRefused,
-        ) => ProblemKind::LoginRejected,
+        | LinkErrorKind::Broker(BrokerErrorKind::NoPermission | BrokerErrorKind::AccessRefused) => {
+            ProblemKind::LoginRejected
+        }
         LinkErrorKind::WrongPath
         | LinkErrorKind::WrongPort
         | LinkErrorKind::QueueNotFound

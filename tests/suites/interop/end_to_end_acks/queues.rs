@@ -47,9 +47,7 @@ fn survives_strangers_purges_and_denials(kind: BrokerKind) {
     let carbon = CarbonCache::start_with(LIMITED_CACHE);
     let mut mesh = AckedMesh::with_defaults(&broker, &carbon).launch(&[]);
     mesh.wait_for_private_queue();
-    for node in ["us", "c1"] {
-        assert!(mesh.check_node(node).contains("ok     data queue"), "{}", mesh.check_node(node));
-    }
+    assert!(mesh.check_node("us").contains("ok     data queue"), "{}", mesh.check_node("us"));
 
     let private_queue = mesh.private_queue();
     steal_messages(&mut mesh, &broker, &private_queue, 10);

@@ -15,8 +15,10 @@ use topology::model::Link;
 
 use super::queue_choice::QueueChoice;
 use super::session::{MAX_RECONNECT_DELAY, RefusalBackoff};
-use super::window::AckWindow;
 use super::{AckTracker, LinkAckState, ReplyQueueDirection};
+
+/// The response to a probe of the private queue. `None` if there was no session.
+type ProbeResult = Option<Result<(), UpstreamSessionError>>;
 
 /// A link to a broker that expects end-to-end acknowledgements for one of its queues.
 #[derive(Clone)]
@@ -78,7 +80,6 @@ impl EndToEndAckLink {
                 private_queue: self.private_queue.clone(),
                 run: Some(run),
                 send_seqs: Some(send_seqs.clone()),
-                window: AckWindow::new(is_private),
                 pacer: self.pacer.clone(),
                 endpoint_health: self.endpoint_health.clone(),
                 ..LinkAckState::default()
@@ -92,10 +93,11 @@ impl EndToEndAckLink {
     }
 
     /// Completes when the current run has to end, because the link moves. `probe` tests the private queue.
-    pub(crate) async fn wait_for_move<P>(&self, is_private: bool, probe: impl Fn() -> P)
-    where
-        P: Future<Output = Option<Result<(), UpstreamSessionError>>>,
-    {
+    pub(crate) async fn wait_for_move<P: Future<Output = ProbeResult>>(
+        &self,
+        is_private: bool,
+        probe: impl Fn() -> P,
+    ) {
         let is_due = async {
             if is_private {
                 self.wait_until(|state| state.choice.must_leave_private_queue()).await;
@@ -116,26 +118,8 @@ impl EndToEndAckLink {
         }
     }
 
-    /// Stores the queue for the next run.
-    pub(crate) async fn move_to(&self, is_private: bool) {
-        let queue = if is_private { "private" } else { "named" };
-        tracing::info!("link {}: moving to the {queue} queue", self.name);
-
-        let change = |queues: &mut std::collections::BTreeSet<String>| {
-            if is_private {
-                queues.insert(self.broker_queue.clone());
-            } else {
-                queues.remove(&self.broker_queue);
-            }
-        };
-        self.acks.private_queues.update(change).await;
-    }
-
     /// Waits until a reader offers the private queue, and the broker accepts messages for it.
-    async fn wait_for_access<P>(&self, probe: impl Fn() -> P)
-    where
-        P: Future<Output = Option<Result<(), UpstreamSessionError>>>,
-    {
+    async fn wait_for_access<P: Future<Output = ProbeResult>>(&self, probe: impl Fn() -> P) {
         let mut backoff = RefusalBackoff::default();
         loop {
             self.wait_until(|state| state.choice.is_offered()).await;
@@ -201,13 +185,9 @@ impl EndToEndAckLink {
         Some(action(link_state))
     }
 
-    /// Whether the broker lets this agent read its reply queue. `None` until it has responded.
-    pub(super) fn may_read_replies(&self) -> Option<bool> {
-        self.acks
-            .may_use_reply_queues(&self.broker, ReplyQueueDirection::Receive)
-    }
-
+    /// Whether the broker does not let this agent read its reply queue.
     pub(super) fn is_reply_queue_rejected(&self) -> bool {
-        self.may_read_replies() == Some(false)
+        self.acks
+            .is_reply_queue_rejected(&self.broker, ReplyQueueDirection::Receive)
     }
 }

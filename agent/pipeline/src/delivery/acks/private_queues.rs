@@ -1,6 +1,6 @@
 //! The state file that lists the broker queues from which this agent has moved to the private queue.
 //!
-//! Without the file, a link starts on the named queue, and moves again at the first reply.
+//! If the file is missing or unreadable, a link starts on the named queue, and moves again at the first reply.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -20,13 +20,8 @@ impl PrivateQueueStore {
     /// Reads the file in `dir`. Call this before any link starts.
     pub async fn load(&self, dir: &Path) {
         let path = dir.join(FILE_NAME);
-        let queues = match state_file::read(&path).await {
-            Ok(json) => serde_json::from_slice(&json).unwrap_or_else(|error| {
-                tracing::warn!(file = %path.display(), %error, "cannot read the file; links start on their named queues");
-                BTreeSet::new()
-            }),
-            Err(_) => BTreeSet::new(),
-        };
+        let json = state_file::read(&path).await.unwrap_or_default();
+        let queues = serde_json::from_slice(&json).unwrap_or_default();
         *self.0.lock().await = (path, queues);
     }
 
@@ -40,7 +35,15 @@ impl PrivateQueueStore {
         self.0.lock().await.1.contains(queue)
     }
 
-    pub(super) async fn update(&self, change: impl FnOnce(&mut BTreeSet<String>)) {
+    pub(crate) async fn set(&self, queue: &str, is_private: bool) {
+        self.update(|queues| {
+            queues.remove(queue);
+            queues.extend(is_private.then(|| queue.to_owned()));
+        })
+        .await;
+    }
+
+    async fn update(&self, change: impl FnOnce(&mut BTreeSet<String>)) {
         let (path, queues) = &mut *self.0.lock().await;
         let previous_queues = queues.clone();
         change(queues);

@@ -70,7 +70,6 @@ impl AckReplyHandler {
     ) -> Result<(), UpstreamSessionError> {
         reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
         let mut incoming = reply::wait_for_broker_response(connection).await?;
-        sessions.on_accepted();
         sessions.reset_failures();
 
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());

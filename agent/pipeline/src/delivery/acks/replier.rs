@@ -206,18 +206,13 @@ impl AckReplier {
         }
     }
 
-    /// Whether any agent wants replies.
-    pub(crate) fn has_recipients(&self) -> bool {
-        !self.senders.lock().is_empty()
-    }
-
     /// Records the arrival of a message. The caller has checked that its sender is in the topology.
     pub(crate) fn on_message_received(&self, envelope: BrokerMessageEnvelope<'_>) {
         let mut senders = self.senders.lock();
         let now = Instant::now();
 
         let Some(request) = envelope.ack_request else {
-            // A link that is denied the private queue still asks in its heartbeats, to learn when that changes.
+            // On the named queue, a link asks only in its heartbeats, to learn whether it can move.
             if envelope.is_heartbeat || self.private_queues.lock().is_none() {
                 senders.remove(envelope.sender);
             }

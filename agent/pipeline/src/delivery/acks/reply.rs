@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use spool::{ReaderAckReport, SeqRangeSet};
 use tokio::time::timeout;
 
-use super::ReplyQueueDirection;
 use super::reader_pace::ReaderPace;
 use crate::delivery::replay::message::{ReplayRequest, is_zero};
 use crate::delivery::watermark::ReaderSpoolWatermark;
@@ -212,37 +211,25 @@ pub fn reply_queue_remedy(error: &str) -> &'static str {
         LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
             "Delete that reply queue with `rabbitmqctl delete_queue`. It contains no metrics, and the agent recreates it"
         }
-        LinkErrorKind::Broker(BrokerErrorKind::NoPermission) => {
-            "In broker.xml, copy the 'security-setting' of the metrics queue to the match '/queue/packetboat.acks.#'"
-        }
         _ => {
-            "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/reference/brokers.md"
+            "Allow the user to create, read and write the queues 'packetboat.acks.>', on Artemis with a 'security-setting' \
+             for the match '/queue/packetboat.acks.#'; see docs/reference/brokers.md"
         }
     }
 }
 
-/// The fix for the `error` with which a broker refuses the private `queue` to a sender or to a reader.
-pub fn private_queue_remedy(error: &str, queue: &str, direction: ReplyQueueDirection) -> String {
+/// The fix for the `error` with which a broker refuses the private `queue`.
+pub fn private_queue_remedy(error: &str, queue: &str) -> String {
     let name = queue.trim_start_matches("/queue/");
-    let (right, artemis_right) = match direction {
-        ReplyQueueDirection::Send => ("write", "send"),
-        ReplyQueueDirection::Receive => ("read", "consume"),
-    };
-
     match UpstreamSessionError::ErrorFrame(error.to_owned()).classify().kind {
         LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => format!(
-            "Install the broker's bundle of this release. Without one, add '|^{}$' to the configure and {right} patterns \
-             of this node's user, with `rabbitmqctl set_permissions`",
+            "Install the broker's bundle of this release. Without one, use `rabbitmqctl set_permissions` to add \
+             '|^{}$' to the configure and write patterns of the agents' users, and to the configure and read \
+             patterns of the consumers' users",
             name.replace('.', "\\.")
         ),
-        LinkErrorKind::Broker(BrokerErrorKind::NoPermission) => {
-            format!("In broker.xml, grant createAddress, createDurableQueue and {artemis_right} on '{queue}'")
-        }
-        LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
-            format!("Replace the queue '{name}'; see docs/reference/brokers.md")
-        }
         _ => format!(
-            "Allow this node's user to create and {right} the queue '{name}'; see docs/reference/brokers.md"
+            "Let the agents create and write '{name}', and the consumers read it; see docs/reference/brokers.md"
         ),
     }
 }

@@ -108,11 +108,6 @@ impl<'a, C: Connect> AckSessionConnector<'a, C> {
         self.connector.clone()
     }
 
-    /// Records that the broker has confirmed a use of a reply queue.
-    pub(super) fn on_accepted(&self) {
-        self.acks.record_reply_queue_acceptance(self.broker, self.direction);
-    }
-
     /// Records that nothing prevents the use of the reply queues.
     pub(super) fn reset_failures(&mut self) {
         self.had_error = false;

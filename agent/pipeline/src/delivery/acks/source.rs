@@ -1,70 +1,25 @@
 //! Connects one run of a link to its acknowledgements: it paces the link's source, and supplies its sink's requests.
 
-use std::time::Duration;
-
 use forwarder::sink::stomp::EndToEndAckRequester;
 use forwarder::wire::EndToEndAckRequest;
 use forwarder::{Batch, Lane, Lease, Receipt, Source, SourceError};
 use spool::LinkMode;
 use tokio::time::{Instant, timeout};
-use topology::model::LinkEncoding;
 
 use super::link::EndToEndAckLink;
 use super::window::POLL_INTERVAL;
 
-/// A batch of this age counts as delayed, even if it is marked as fresh. This matters for a link in strict order, which
-/// leases all its batches, new or old, from [`Lane::Backlog`].
-const MIN_DELAYED_BATCH_AGE: Duration = Duration::from_secs(10);
 /// A window holds at least this many columnar messages per reader, so that all readers stay busy and acknowledge often.
 const MESSAGES_PER_READER: usize = 4;
-/// A reader that is running replies within this time.
-const FIRST_REPLY_DELAY: Duration = Duration::from_secs(3);
-/// A broker grants or refuses the reply queue within this time, even over a bad network.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl EndToEndAckLink {
-    /// Delays the first message for the named queue. If the readers are running, the link moves before it has sent any.
-    /// And a reader keeps its own copy only of the messages that request no acknowledgement, so a link that is about to
-    /// be denied must not request any. Cancel-safe.
-    async fn wait_for_first_reply(&self) {
-        loop {
-            let next_change = self.acks.changed.notified();
-            let delay = match self.may_read_replies() {
-                None if self.settings.negotiates_acks => VERDICT_TIMEOUT,
-                _ => FIRST_REPLY_DELAY,
-            };
-
-            let is_waiting = self.with_state(|state| {
-                let ready_since = *state.ready_since.get_or_insert_with(Instant::now);
-                !state.choice.is_private && !state.choice.is_denied() && ready_since.elapsed() < delay
-            });
-            if is_waiting != Some(true) {
-                return;
-            }
-            timeout(POLL_INTERVAL, next_change).await.ok();
-        }
-    }
-
     /// Waits until `lane` may send more. Cancel-safe.
-    async fn wait_for_window(&self, lane: Lane, is_catching_up: bool) {
+    async fn wait_for_window(&self, lane: Lane) {
         loop {
             // Subscribe before polling, so that a reply in between is not missed.
             let next_reply = self.acks.changed.notified();
 
-            let is_open = self.with_state(|state| {
-                // The backlog waits for the private queue, which also lets the named queue drain.
-                if lane == Lane::Backlog && state.is_about_to_move() {
-                    return false;
-                }
-
-                // Fresh metrics never wait for readers that may be unable to acknowledge.
-                let is_exempt = !is_catching_up && !state.window.has_replies();
-                if is_exempt || state.choice.mode() != LinkMode::EndToEnd {
-                    return true;
-                }
-                state.discount_outages();
-                state.window.poll_may_send(lane, Instant::now())
-            });
+            let is_open = self.with_state(|state| state.poll_may_send(lane));
             if is_open.unwrap_or(true) {
                 return;
             }
@@ -84,11 +39,6 @@ impl EndToEndAckLink {
             timeout(POLL_INTERVAL, next_reply).await.ok();
         }
     }
-
-    fn is_batch_delayed(&self, batch: &Batch) -> bool {
-        batch.lane() == Lane::Backlog
-            || self.clock.now().since(batch.accepted_time_range().last) >= MIN_DELAYED_BATCH_AGE
-    }
 }
 
 /// Supplies the requests for the session that carries one lane of a link.
@@ -101,7 +51,7 @@ pub(crate) struct LaneAckRequester {
 impl EndToEndAckRequester for LaneAckRequester {
     /// Without a request, the reader keeps the copy for a replay.
     fn ack_request(&self) -> Option<EndToEndAckRequest> {
-        if self.link.acks.mode(&self.link.name)? == LinkMode::Denied {
+        if self.link.acks.mode(&self.link.name)? != LinkMode::EndToEnd {
             return None;
         }
         self.heartbeat_request()
@@ -143,22 +93,14 @@ impl EndToEndAckRequester for LaneAckRequester {
 
     fn columnar_message_bytes(&self) -> Option<usize> {
         self.link.with_state(|state| {
-            if !state.choice.is_private && !self.link.settings.is_encoding_explicit {
-                return None;
-            }
-
             let messages_per_window = MESSAGES_PER_READER * state.readers.len().max(1);
-            Some(state.window.limit_bytes(self.lane) / messages_per_window)
-        })?
+            state.window.limit_bytes(self.lane) / messages_per_window
+        })
     }
 
-    fn fallback_encoding(&self, batch: &Batch) -> LinkEncoding {
-        // Text would lose data that the database can store.
+    fn must_not_be_text(&self, batch: &Batch) -> bool {
         let settings = &self.link.settings;
-        if settings.is_encoding_explicit || (settings.leads_to_remote_write && batch.loses_data_as_lines()) {
-            return LinkEncoding::RemoteWrite;
-        }
-        LinkEncoding::Plain
+        !settings.is_encoding_explicit && settings.leads_to_remote_write && batch.loses_data_as_lines()
     }
 }
 
@@ -167,21 +109,13 @@ pub(crate) struct AckPacedSource<'a, S> {
     source: S,
     lane: Lane,
     link: Option<&'a EndToEndAckLink>,
-    /// Whether the last batch that was leased held delayed metrics. Always false in the fresh lane.
-    is_catching_up: bool,
     /// Whether the last attempt to lease found the window closed.
     is_window_closed: bool,
 }
 
 impl<'a, S> AckPacedSource<'a, S> {
     pub(crate) fn new(source: S, lane: Lane, link: Option<&'a EndToEndAckLink>) -> Self {
-        Self {
-            source,
-            lane,
-            link,
-            is_catching_up: false,
-            is_window_closed: false,
-        }
+        Self { source, lane, link, is_window_closed: false }
     }
 }
 
@@ -191,12 +125,10 @@ impl<S: Source> Source for AckPacedSource<'_, S> {
             return self.source.lease().await;
         };
         self.is_window_closed = true;
-        link.wait_for_first_reply().await;
-        link.wait_for_window(self.lane, self.is_catching_up).await;
+        link.wait_for_window(self.lane).await;
         self.is_window_closed = false;
 
         let lease = self.source.lease().await?;
-        self.is_catching_up = self.lane == Lane::Backlog && link.is_batch_delayed(lease.batch());
         link.with_state(|state| state.window.on_leased(self.lane, lease.batch().weight()));
         Ok(lease)
     }

@@ -42,14 +42,6 @@ const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
 /// The bounds of the interval between the single batches that probe stalled readers.
 const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// On the named queue, a reader that has never replied may be unable to. The link therefore ignores a window that has been closed for
-/// this long. If all readers have replied, it stays closed: a backlog at the broker would delay fresh metrics later.
-///
-/// A consumer that has never received a message from this agent cannot authenticate a reply while its database is down.
-/// A longer outage of the database then fills the broker's queue.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(180);
-/// The same timeout before the first reply of a run.
-const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a blocked link must call [`AckWindow::poll_may_send`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -62,10 +54,6 @@ pub(super) struct AckWindow {
     last_ack_at: Option<Instant>,
     /// The lowest latency of an acknowledgement so far.
     base_latency: Duration,
-    has_replies: bool,
-    have_all_readers_replied: bool,
-    /// How long the link has been blocked since the last reply. Link outages do not count.
-    blocked_for: Duration,
     /// When a poll last found the link blocked by the readers.
     last_blocked_at: Option<Instant>,
     /// When the link was last known to be cut off from the broker.
@@ -101,8 +89,6 @@ pub(super) struct ReaderAckProgress<'a> {
     pub(super) latest_arrivals: [Option<u64>; 2],
     /// Whether the reader is still working on some messages.
     pub(super) is_busy: bool,
-    /// Whether another reader has never replied. It may be unable to, and must still get metrics.
-    pub(super) has_competitor_without_replies: bool,
 }
 
 impl Default for AckWindow {
@@ -113,9 +99,6 @@ impl Default for AckWindow {
             latest_arrivals: [0; 2],
             last_ack_at: None,
             base_latency: FRESH_TARGET_LATENCY - MIN_QUEUEING_DELAY,
-            has_replies: false,
-            have_all_readers_replied: false,
-            blocked_for: Duration::ZERO,
             last_blocked_at: None,
             cut_off_at: None,
         }
@@ -123,22 +106,9 @@ impl Default for AckWindow {
 }
 
 impl AckWindow {
-    /// All readers of a private queue can reply, so its window is enforced however long they are silent.
-    pub(super) fn new(is_private: bool) -> Self {
-        Self {
-            has_replies: is_private,
-            have_all_readers_replied: is_private,
-            ..Self::default()
-        }
-    }
-
     /// The latest message or heartbeat with the priority of `lane` that has arrived at a reader.
     pub(super) fn latest_arrival(&self, lane: Lane) -> u64 {
         self.latest_arrivals[lane as usize]
-    }
-
-    pub(super) fn has_replies(&self) -> bool {
-        self.has_replies
     }
 
     pub(super) fn limit_bytes(&self, lane: Lane) -> usize {
@@ -156,7 +126,6 @@ impl AckWindow {
     pub(super) fn has_blocked_recently(&self, now: Instant) -> bool {
         self.last_blocked_at
             .is_some_and(|time| now - time < BLOCKED_REPORT_DURATION)
-            && !self.has_timed_out()
     }
 
     /// Records that no reply could arrive until `time`. The messages in the window start to wait again from then.
@@ -185,30 +154,13 @@ impl AckWindow {
             let window = &self.lanes[lane as usize];
             window.unacked_bytes() < window.limit_bytes
         };
-        if is_open {
-            return true;
-        }
 
         // Time spent waiting for the broker says nothing about the readers.
         let waits_for_broker = self.lanes[lane as usize].unconfirmed_bytes > 0;
-        if !waits_for_broker {
-            if let Some(previous_poll) = self.last_blocked_at {
-                self.blocked_for += POLL_INTERVAL.min(now - previous_poll);
-            }
+        if !is_open && !waits_for_broker {
             self.last_blocked_at = Some(now);
         }
-
-        // Readers that cannot acknowledge look like stopped readers, so stop pacing eventually.
-        self.has_timed_out()
-    }
-
-    fn has_timed_out(&self) -> bool {
-        let timeout = if self.has_replies {
-            REPLY_TIMEOUT
-        } else {
-            FIRST_REPLY_TIMEOUT
-        };
-        self.blocked_for >= timeout && !self.have_all_readers_replied
+        is_open
     }
 
     fn oldest_confirmation(&self) -> Option<Instant> {
@@ -289,12 +241,6 @@ impl AckWindow {
             self.lanes[Lane::Backlog as usize].limit_bytes = MIN_LIMIT_BYTES;
         }
 
-        self.has_replies = true;
-        self.have_all_readers_replied = !reply.has_competitor_without_replies;
-        if self.have_all_readers_replied {
-            self.blocked_for = Duration::ZERO;
-        }
-
         // The broker lets fresh messages overtake backlog messages, but never the reverse. If backlog message 9 has
         // arrived, the fresh messages below 9 have left the queue too, so that arrival counts for both priorities.
         let [fresh, backlog] = reply.latest_arrivals.map(Option::unwrap_or_default);
@@ -331,7 +277,6 @@ impl AckWindow {
         let latency = now - message.confirmed_at;
         self.base_latency = self.base_latency.min(latency);
         self.last_ack_at = Some(now);
-        self.blocked_for = Duration::ZERO;
 
         let target = match lane {
             Lane::Fresh => FRESH_TARGET_LATENCY,
@@ -522,17 +467,8 @@ mod tests {
     }
 
     #[test]
-    fn only_readers_that_all_reply_can_keep_the_window_closed() {
-        let mut after_replies = AckWindow::default();
-        after_replies.on_reply(&ReaderAckProgress::default(), Instant::now());
-        let beside_a_silent_reader = ReaderAckProgress {
-            has_competitor_without_replies: true,
-            ..ReaderAckProgress::default()
-        };
-
-        assert_eq!(time_to_open(AckWindow::default(), None), Some(FIRST_REPLY_TIMEOUT));
-        assert_eq!(time_to_open(after_replies, None), None);
-        assert_eq!(time_to_open(AckWindow::default(), Some(beside_a_silent_reader)), Some(REPLY_TIMEOUT));
+    fn silent_or_stuck_readers_keep_the_window_closed() {
+        assert_eq!(time_to_open(AckWindow::default(), None), None);
         assert_eq!(time_to_open(AckWindow::default(), Some(ReaderAckProgress::default())), None);
     }
 }

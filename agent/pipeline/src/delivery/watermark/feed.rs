@@ -100,8 +100,6 @@ pub(super) struct FeedWatermarkState {
     pub(super) slow_origins: BTreeMap<String, ClockOffset>,
     /// The undelivered lines of the replays that the sender last reported.
     pub(super) replay_lines: u64,
-    /// Whether the sender runs 0.7.0, and will resend the missing messages once it gets a reply.
-    pub(super) may_resend: bool,
 }
 
 impl FeedWatermarkState {
@@ -114,7 +112,6 @@ impl FeedWatermarkState {
             last_read: None,
             slow_origins: BTreeMap::new(),
             replay_lines: 0,
-            may_resend: false,
         }
     }
 
@@ -216,7 +213,6 @@ impl FeedWatermarkState {
             .retain(|origin, _| self.config.origins.binary_search(origin).is_ok());
         self.latest_claims.extend(claim.times.clone());
         self.slow_origins = watermark.slow_origins_ms;
-        self.may_resend = claim.is_provisional && watermark.replays.is_some();
 
         // The watermark does not wait for open aggregation buckets, but they would be lost with the sender's spool.
         let aggregation_seconds = std::mem::take(&mut claim.aggregation_seconds).remove(&self.config.sender);

@@ -41,9 +41,8 @@ pub(super) struct WatermarkClaim {
     #[serde(skip_serializing_if = "SeqRangeSet::is_empty")]
     #[serde(rename = "tickets")]
     pub(super) send_seqs: SeqRangeSet,
-    /// Set only by 0.7.0, while it may still resend the listed messages. Its next watermark that is not provisional
-    /// accounts for the same messages, and replaces this one.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Set by 0.7.0 while it may still resend the listed messages. Such a watermark is ignored.
+    #[serde(skip_serializing)]
     pub(super) is_provisional: bool,
     /// The total number of lines that the backlog has delivered to a broker. It shows how large the messages are.
     #[serde(skip_serializing_if = "Option::is_none")]

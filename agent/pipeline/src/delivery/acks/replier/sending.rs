@@ -185,11 +185,7 @@ impl AckReplier {
         for _ in 0..expected_receipts {
             self.send_due_replies_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
                 .await?;
-
-            // That call also returns without a receipt, once no agent wants replies.
-            if self.prune_and_find_next_reply_time().is_some() {
-                acks.record_reply_queue_acceptance(&self.broker, ReplyQueueDirection::Send);
-            }
+            acks.set_reply_queue_rejection(&self.broker, ReplyQueueDirection::Send, None);
         }
         Ok(())
     }

@@ -64,8 +64,7 @@ pub struct OverdueMessages {
 pub enum OverdueLossVerdict {
     /// The records of all readers show that the broker never delivered the messages.
     Lost,
-    /// The messages may have been processed by a reader that is unreachable or unknown, or whose records are gone, or
-    /// the sender may still resend them.
+    /// The messages may have been processed by a reader that is unreachable or unknown, or whose records are gone.
     Unverified,
 }
 
@@ -201,12 +200,11 @@ impl FeedLossDetector {
         let has_all_records = readers.are_all_reachable
             && has_complete_records(checkpoint)
             && !may_have_unknown_reader(checkpoint);
-        let outcome =
-            if has_all_records && !feed.may_resend && self.has_long_missing_ranges(&unaccounted_seqs) {
-                OverdueLossVerdict::Lost
-            } else {
-                OverdueLossVerdict::Unverified
-            };
+        let outcome = if has_all_records && self.has_long_missing_ranges(&unaccounted_seqs) {
+            OverdueLossVerdict::Lost
+        } else {
+            OverdueLossVerdict::Unverified
+        };
 
         self.exclude_from_timers(checkpoint, &overdue_seqs);
         self.ongoing_incident = if is_incident_ongoing {

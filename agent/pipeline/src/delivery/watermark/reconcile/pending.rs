@@ -6,7 +6,7 @@ use forwarder::{Epoch, WallTime};
 use spool::SeqRangeSet;
 
 use crate::delivery::watermark::WatermarkTracker;
-use crate::delivery::watermark::feed::{FeedWatermarkCheckpoint, FeedWatermarkState, InboundFeedKey};
+use crate::delivery::watermark::feed::{FeedWatermarkState, InboundFeedKey};
 use crate::delivery::watermark::message::{WatermarkClaim, advance_watermarks};
 
 /// Maximum number of pending watermarks.
@@ -78,11 +78,12 @@ impl WatermarkTracker {
 impl FeedWatermarkState {
     /// Adds a pending watermark, or merges it into the pending watermark with the same send time.
     pub(crate) fn add_pending_watermark(&mut self, sent_at: WallTime, claim: WatermarkClaim) {
-        let empty_claim = WatermarkClaim {
-            is_provisional: claim.is_provisional,
-            ..WatermarkClaim::default()
-        };
-        let pending_claim = self.checkpoint.pending.entry(sent_at).or_insert(empty_claim);
+        // The sender resends the missing messages under new numbers, so this watermark could wait forever.
+        if claim.is_provisional {
+            return;
+        }
+
+        let pending_claim = self.checkpoint.pending.entry(sent_at).or_default();
         advance_watermarks(&mut pending_claim.times, claim.times, WallTime::MAX);
         pending_claim.set_aside.extend(claim.set_aside);
         pending_claim.add_spans(claim.spans);
@@ -92,20 +93,9 @@ impl FeedWatermarkState {
         let send_seqs = pending_claim.send_seqs.union(&claim.send_seqs);
         pending_claim.send_seqs = truncate_send_seqs(send_seqs, self.max_ranges, &claim.send_seqs);
 
-        self.discard_replaced_watermarks();
         if self.checkpoint.pending.len() > MAX_PENDING_WATERMARKS {
             self.merge_closest_pending();
         }
-    }
-
-    /// Discards the provisional watermarks that a later one has replaced. The sender resends their missing messages
-    /// under new numbers, so they could wait forever.
-    fn discard_replaced_watermarks(&mut self) {
-        let FeedWatermarkCheckpoint { pending, effective_sent_at, .. } = &mut self.checkpoint;
-        let latest_final = pending.iter().rfind(|(_, claim)| !claim.is_provisional);
-        let replaced_until = latest_final.map(|(&sent_at, _)| sent_at).max(*effective_sent_at);
-
-        pending.retain(|&sent_at, claim| !claim.is_provisional || Some(sent_at) >= replaced_until);
     }
 
     /// Reduces the number of pending watermarks by merging one into its successor.

@@ -237,10 +237,7 @@ impl RunningNode {
             .watermarks
             .reconfigure(Arc::clone(&setup.watermark_plan));
         context.peers.set_verified_logins(&setup.mesh.verified_logins);
-        context
-            .delivery
-            .acks
-            .reconfigure(&setup.mesh.end_to_end_backlogs, &setup.mesh.negotiating_brokers);
+        context.delivery.acks.reconfigure(&setup.mesh);
         let acknowledged_queues: Vec<_> = setup.acknowledged_queues().collect();
         context
             .delivery

@@ -17,9 +17,7 @@ use pipeline::delivery::{
     WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
 };
 use pipeline::peers::PeerTracker;
-use spool::{
-    BacklogScan, LinkMode, ReadConsistency, SeqRangeSet, Spool, SpoolError, SpoolHandle, SpoolReadError,
-};
+use spool::{BacklogScan, ReadConsistency, SeqRangeSet, Spool, SpoolError, SpoolHandle, SpoolReadError};
 use status::monitor::NodeMonitor;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -225,15 +223,12 @@ impl WatermarkUpdater {
 
         // Read the sent messages last, so that they include every batch that left the backlog before the scan.
         let sent_messages = self.read_messages_to_verify(outlet).await?;
-        let acknowledged = match &sent_messages {
-            Some((send_seqs, _)) => self.acks.named_queue_acks(&outlet.name, send_seqs),
-            None => SeqRangeSet::default(),
-        };
-
-        let accepts_replay_requests = self
+        let send_seqs = sent_messages.as_ref().map(|(send_seqs, _)| send_seqs.clone());
+        let acknowledged = self
             .acks
-            .mode(&outlet.name)
-            .is_some_and(|mode| mode != LinkMode::Denied);
+            .named_queue_acks(&outlet.name, &send_seqs.unwrap_or_default());
+
+        let accepts_replay_requests = self.acks.is_queue_read(&outlet.name).is_some();
         let update = OutletUpdate {
             watermarks,
             sent_messages,
@@ -252,8 +247,7 @@ impl WatermarkUpdater {
         &self,
         outlet: &NodeEgressRoute,
     ) -> Result<Option<(SeqRangeSet, u64)>, SpoolReadError> {
-        // By now the readers have a watermark that lists the messages from before the acknowledgements began.
-        if self.acks.are_watermarks_established(&outlet.name)
+        if self.acks.may_forget_named_messages(&outlet.name)
             && let Some(queue) = outlet.destination.broker_queue().map(str::to_owned)
         {
             self.watermark_tracker.stop_verifying_inherited_queues(outlet);

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::machine::find_reachable_status_address;
 use super::{
     Agent, BrokerLogins, DatabaseUpstream, InboundFeed, InboundPeer, LinkPacing, Mesh, MeshGraph, MeshRoster,
-    QueueSettings, SendingPeer,
+    NodeSettingsRef, QueueSettings, SendingPeer,
 };
 
 /// A node's view of its mesh, excluding its own entry. For a consumer, only the first eight fields are populated.
@@ -30,6 +31,8 @@ pub struct NodeMeshContext {
     pub watermarked_backlogs: BTreeSet<String>,
     /// The local backlogs that use end-to-end acknowledgements, each with the nodes that send them.
     pub end_to_end_backlogs: BTreeMap<String, Vec<String>>,
+    /// Those of them whose readers cannot all query each other.
+    pub backlogs_with_isolated_readers: BTreeSet<String>,
     /// The names of all agents and brokers.
     pub nodes: Vec<String>,
     /// See [`MeshGraph::peers_connecting_to`].
@@ -65,6 +68,19 @@ impl Mesh {
         if let Some(agent) = graph.agent(node_name) {
             view.watermarked_backlogs = graph.backlogs_reaching_nodes(agent);
             view.end_to_end_backlogs = graph.end_to_end_backlogs(agent);
+            for (backlog, names) in &view.end_to_end_backlogs {
+                let readers: Vec<_> = self
+                    .nodes()
+                    .filter(|node| names.iter().any(|name| name == node.name))
+                    .collect();
+                let is_isolated = |server: &NodeSettingsRef<'_>| {
+                    let mut clients = readers.iter().filter(|client| client.name != server.name);
+                    clients.any(|&client| find_reachable_status_address(client, *server).is_err())
+                };
+                if readers.iter().any(is_isolated) {
+                    view.backlogs_with_isolated_readers.insert(backlog.clone());
+                }
+            }
 
             let agents = self.agents.iter().map(|agent| &agent.name);
             let brokers = self.brokers.iter().map(|broker| &broker.name);

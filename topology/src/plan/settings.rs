@@ -119,9 +119,7 @@ pub(super) fn report_ack_mode_changes(changes: &mut PlannedChanges, old: &Mesh, 
             Some(BrokerAckMode::EndToEnd) => {
                 "its users need access to the reply queues and the private queue; test that with `packetboat topology check --node`"
             }
-            Some(BrokerAckMode::Broker) => {
-                "agents no longer resend the metrics that it loses; reload them before the consumers, which stop reading the private queue"
-            }
+            Some(BrokerAckMode::Broker) => "agents no longer resend the metrics that it loses",
             None => {
                 "agents use end-to-end acknowledgements on the private queue, and its receipts on the named queue"
             }

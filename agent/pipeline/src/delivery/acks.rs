@@ -51,6 +51,7 @@ use serde::{Deserialize, Serialize};
 use spool::{LinkMode, SeqRangeSet};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use topology::model::NodeMeshContext;
 
 use self::named_acks::NamedQueueAcks;
 use self::private_queues::PrivateQueueStore;
@@ -154,6 +155,8 @@ pub struct ReplyQueueRejection {
 struct LinkAckState {
     /// The readers in the topology, each with the time of its last reply.
     readers: BTreeMap<String, Option<Instant>>,
+    /// Whether some of them cannot query each other.
+    has_isolated_readers: bool,
     choice: QueueChoice,
     named_acks: NamedQueueAcks,
     /// The broker's name and the destination of the private queue, once the link has started.
@@ -187,14 +190,16 @@ struct LinkAckState {
 }
 
 impl AckTracker {
-    /// Applies a topology. `links` contains the readers of each backlog that expects acknowledgements.
-    pub fn reconfigure(&self, links: &BTreeMap<String, Vec<String>>, negotiating_brokers: &BTreeSet<String>) {
+    /// Applies a topology.
+    pub fn reconfigure(&self, mesh: &NodeMeshContext) {
+        let links = &mesh.end_to_end_backlogs;
         let mut state = self.state.lock();
-        state.negotiating_brokers.clone_from(negotiating_brokers);
+        state.negotiating_brokers.clone_from(&mesh.negotiating_brokers);
         state.links.retain(|name, _| links.contains_key(name));
 
         for (name, readers) in links {
             let link = state.links.entry(name.clone()).or_default();
+            link.has_isolated_readers = mesh.backlogs_with_isolated_readers.contains(name);
             link.readers.retain(|reader, _| readers.contains(reader));
             link.choice.readers.retain(|reader, _| readers.contains(reader));
             for reader in readers {
@@ -205,21 +210,18 @@ impl AckTracker {
         self.changed.notify_waiters();
     }
 
-    /// Whether the readers of `backlog` have been receiving its watermarks for a while.
-    pub fn are_watermarks_established(&self, backlog: &str) -> bool {
-        let established_at = self
-            .state
-            .lock()
-            .links
-            .get(backlog)
-            .and_then(|link| link.established_at);
-        established_at.is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
+    /// Whether the watermarks of `backlog` need no longer list the messages on the named queue. Either the readers have
+    /// had the final list for a while, or they could never verify it, so that only the broker's receipts remain.
+    pub fn may_forget_named_messages(&self, backlog: &str) -> bool {
+        self.state.lock().links.get(backlog).is_some_and(|link| {
+            link.is_established() || (link.has_isolated_readers && link.choice.mode() == LinkMode::Denied)
+        })
     }
 
-    /// What the readers have acknowledged of the `send_seqs` that a watermark of `backlog` lists.
+    /// What the readers have acknowledged on the named queue, for a watermark of `backlog` that lists `send_seqs`.
     pub fn named_queue_acks(&self, backlog: &str, send_seqs: &SeqRangeSet) -> SeqRangeSet {
         let mut state = self.state.lock();
-        let link = state.links.get_mut(backlog);
+        let link = state.links.get_mut(backlog).filter(|link| !link.is_established());
         link.map(|link| link.named_acks.for_watermark(send_seqs))
             .unwrap_or_default()
     }
@@ -230,13 +232,11 @@ impl AckTracker {
     }
 
     /// Whether messages from `backlog` are arriving at a reader. `None` if the link accepts no replay requests.
-    pub(crate) fn is_queue_read(&self, backlog: &str) -> Option<bool> {
+    pub fn is_queue_read(&self, backlog: &str) -> Option<bool> {
         let state = self.state.lock();
         let link = state.links.get(backlog)?;
-        match link.choice.mode() {
-            LinkMode::Denied => None,
-            _ => Some(is_within_silence_timeout(link.last_arrival_at)),
-        }
+        let gets_no_requests = link.choice.is_reply_queue_refused && link.choice.counts_receipts;
+        (!gets_no_requests).then(|| is_within_silence_timeout(link.last_arrival_at))
     }
 
     /// Whether `broker` does not let this node use reply queues.
@@ -267,7 +267,9 @@ impl AckTracker {
                 let readers = link.choice.readers_without_private_queue().cloned().collect();
                 view.readers_without_private_queue.insert(name.clone(), readers);
             }
-            if let Some(error) = link.choice.refusal.clone() {
+            if let Some(error) = link.choice.refusal.clone()
+                && !link.choice.is_reply_queue_refused
+            {
                 let direction = ReplyQueueDirection::Send;
                 let refusal = ReplyQueueRejection { broker: link.broker.clone(), direction, error };
                 view.private_queue_refusals
@@ -371,6 +373,11 @@ impl AckTracker {
 }
 
 impl LinkAckState {
+    fn is_established(&self) -> bool {
+        self.established_at
+            .is_some_and(|time| time.elapsed() >= ESTABLISHMENT_DELAY)
+    }
+
     /// Whether `lane` may send another batch.
     fn poll_may_send(&mut self, lane: Lane) -> bool {
         // If the readers are running, a new link moves before it has sent anything. Otherwise the backlog waits for the
@@ -392,8 +399,8 @@ impl LinkAckState {
 
     /// Whether the link only waits for its messages to leave the named queue, from which a reader is taking them.
     fn is_about_to_move(&self) -> bool {
-        let has_active_reader = self.readers.values().any(|&time| is_within_silence_timeout(time));
-        !self.choice.is_private && self.choice.is_offered() && !self.choice.is_denied() && has_active_reader
+        let is_queue_read = is_within_silence_timeout(self.last_arrival_at);
+        !self.choice.is_private && self.choice.is_offered() && !self.choice.is_denied() && is_queue_read
     }
 
     /// Whether the latest watermark has passed through the named queue. The readers take a watermark as evidence that

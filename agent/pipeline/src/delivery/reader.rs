@@ -63,7 +63,7 @@ impl ReaderDeliveryObserver {
     pub(crate) fn new(
         upstream_name: &str,
         upstream: &StompUpstream,
-        private_queue: Option<&str>,
+        private_queue: String,
         role: ReaderDedupStrategy,
         intake: Intake,
         peers: PeerTracker,
@@ -72,7 +72,7 @@ impl ReaderDeliveryObserver {
     ) -> Self {
         let replier = AckReplier::new(
             upstream_name,
-            private_queue.is_some(),
+            private_queue,
             delivery.watermarks.clone(),
             delivery.replays.clone(),
         );
@@ -122,15 +122,16 @@ impl ReaderDeliveryObserver {
             .await;
     }
 
-    /// Records the broker's `response` to the subscription to the private `queue`. `None` once the reader has stopped.
-    pub(crate) fn on_private_subscription(&self, queue: &str, response: Option<Result<(), String>>) {
-        if let Some(response) = &response {
-            self.replier.set_reads_private_queue(queue, response.is_ok());
-        }
-        let error = response.and_then(Result::err);
+    /// Tells the agents whether this node reads the private queue.
+    pub(crate) fn set_reads_private_queue(&self, is_reading: bool) {
+        self.replier.set_reads_private_queue(is_reading);
+    }
+
+    /// Records or clears the `error` with which the broker refuses the private queue.
+    pub(crate) fn set_private_refusal(&self, error: Option<String>) {
         self.delivery
             .acks
-            .set_private_refusal(&self.upstream_name, queue, error);
+            .set_private_refusal(&self.upstream_name, &self.replier.private_queue, error);
     }
 
     /// Whether the broker does not let this node send replies.

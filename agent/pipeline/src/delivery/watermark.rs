@@ -316,6 +316,15 @@ impl WatermarkTracker {
         self.0.lock().origins.contains(origin)
     }
 
+    /// Whether `sender` asks for replies, according to the topology.
+    pub(crate) fn expects_replies(&self, sender: &str) -> bool {
+        let state = self.0.lock();
+        let feeds = state.feeds.range(InboundFeedKey::new(sender, "")..);
+        feeds
+            .take_while(|(key, _)| key.sender == sender)
+            .any(|(_, feed)| feed.config.has_end_to_end_acks)
+    }
+
     /// Returns the input watermark per origin: the time before which all its metrics for `queue` have reached the
     /// spool. Each feed notes what was read.
     pub fn input_watermarks(&self, queue: &str, now: WallTime) -> OriginWatermarks {

@@ -11,7 +11,7 @@ use forwarder::pace::BandwidthBudget;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
-    StompSinkSettings, probe_with_empty_watermarks,
+    StompSinkSettings, probe_with_empty_watermarks, request_reply,
 };
 use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed, SendSeqCounter};
 use forwarder::{
@@ -19,7 +19,7 @@ use forwarder::{
     pump_with_reconnect,
 };
 use futures_util::future::join_all;
-use spool::{LinkIndex, SpoolHandle, SpoolSource};
+use spool::{LinkIndex, LinkMode, SpoolHandle, SpoolSource};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, LinkEncoding, StompUpstream, Upstream};
@@ -35,6 +35,7 @@ use crate::links::uplink::{
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends one backlog over dedicated connections.
 pub struct BacklogSendTask {
@@ -144,6 +145,7 @@ impl BacklogSendTask {
         let send_seqs = if upstream.is_agent {
             None
         } else {
+            stop.run_until_cancelled(self.wait_for_requeue()).await;
             Some(SendSeqCounter::new((self.generate_run)()?))
         };
         let settings = |lane| self.stomp_settings(upstream, lane, send_seqs.clone());
@@ -193,20 +195,51 @@ impl BacklogSendTask {
             Some(probe_with_empty_watermarks(connection, &private_settings(Lane::Fresh)).await)
         };
 
+        // A new reader that cannot read the private queue has to learn a run before it can say so.
+        let ask_named_queue = async {
+            loop {
+                acks.wait_for_silence().await;
+                if let Ok(connection) = failover.clone().connect().await {
+                    request_reply(connection, &named_settings(Lane::Fresh), run)
+                        .await
+                        .ok();
+                }
+            }
+        };
+
         let stop_run = stop.child_token();
         let mut sending = Box::pin(self.send_lanes(new_uplink, &stop_run));
         tokio::select! {
             biased;
             result = &mut sending => return result.map(|()| false),
             () = acks.wait_for_move(is_private, probe) => stop_run.cancel(),
+            () = ask_named_queue, if is_private => {}
         }
 
         // The outstanding receipts still belong to the old queue.
         sending.await?;
+        if is_private {
+            self.spool.set_link_mode(self.backlog, LinkMode::Denied);
+            stop.run_until_cancelled(self.wait_for_requeue()).await;
+        }
+
         let queue = if is_private { "named" } else { "private" };
         tracing::info!("link {}: moving to the {queue} queue", acks.name);
         acks.acks.private_queues.set(&acks.broker_queue, !is_private).await;
         Ok(true)
+    }
+
+    /// Waits until the spool has requeued the batches whose acknowledgements the link no longer awaits. In strict order,
+    /// they must go first.
+    async fn wait_for_requeue(&self) {
+        while let Ok(report) = self.spool.report().await
+            && report
+                .links
+                .iter()
+                .any(|link| link.name == self.watch.name() && link.unacknowledged.batches > 0)
+        {
+            sleep(REQUEUE_POLL_INTERVAL).await;
+        }
     }
 
     /// Sends watermarks to every agent in a failover list. A standby agent may still have batches, and needs to know

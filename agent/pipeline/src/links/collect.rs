@@ -10,7 +10,7 @@ use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use spool::SessionCommitChain;
 use tokio_util::sync::CancellationToken;
-use topology::model::{CollectLink, InboundPeer};
+use topology::model::{CollectLink, InboundPeer, private_queue_name};
 
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
@@ -67,7 +67,7 @@ impl CollectLinkTask {
         let observer = ReaderDeliveryObserver::new(
             &link.from,
             &link.upstream,
-            link.private_queue.as_deref(),
+            private_queue_name(mesh, &link.queue),
             ReaderDedupStrategy::Collector,
             intake.clone(),
             peers,
@@ -130,14 +130,14 @@ impl CollectLinkTask {
             let backoff = ReconnectBackoff::default;
             async move { consume_with_reconnect(spool, backoff(), subscriber, backoff(), &watch, &stop).await }
         };
-        let collect = consume_both_queues(
+        let collect = Box::pin(consume_both_queues(
             subscribers,
             private_queue.as_deref(),
             &self.observer,
             watch,
             &stop,
             collect_lane,
-        );
+        ));
 
         self.observer
             .run_with_acks(collect, failover.for_replies(), watch.endpoint_health())

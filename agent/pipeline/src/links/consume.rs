@@ -25,7 +25,7 @@ use spool::{
     SpoolSource,
 };
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase};
+use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase, private_queue_name};
 
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::copies::OwnCopies;
@@ -129,8 +129,14 @@ impl ConsumerTask {
             let connector = self.database_connector(network, &watch);
             async move { connector.run_send_job(LaneConsumer { subscriber, watch, stop }).await }
         };
-        let consume =
-            consume_both_queues(subscribers, private_queue.as_deref(), &observer, watch, stop, consume_lane);
+        let consume = Box::pin(consume_both_queues(
+            subscribers,
+            private_queue.as_deref(),
+            &observer,
+            watch,
+            stop,
+            consume_lane,
+        ));
 
         tokio::select! {
             biased;
@@ -199,7 +205,7 @@ impl ConsumerTask {
             ReaderDeliveryObserver::new(
                 &consumer.from,
                 &consumer.broker,
-                consumer.private_queue.as_deref(),
+                private_queue_name(mesh, &consumer.queue),
                 ReaderDedupStrategy::Consumer(written_batches.clone()),
                 intake.clone(),
                 peers.clone(),

@@ -33,14 +33,16 @@ pub(super) async fn consume_both_queues<F: Future<Output = ()>>(
         lanes.push(consume(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
     }
     let private = async {
-        let Some(queue) = queue else { return };
+        let Some(queue) = queue else {
+            return observer.set_reads_private_queue(false);
+        };
 
         // `None` unless the last response was an ERROR.
         let refusals = Arc::new(Mutex::new(None::<RefusalBackoff>));
         while !stop.is_cancelled() {
             let stop_attempt = stop.child_token();
             let on_response = {
-                let (queue, observer) = (queue.to_owned(), Arc::clone(observer));
+                let observer = Arc::clone(observer);
                 let (refusals, stop_attempt) = (Arc::clone(&refusals), stop_attempt.clone());
                 move |response: Result<(), String>| {
                     if response.is_ok() {
@@ -49,7 +51,8 @@ pub(super) async fn consume_both_queues<F: Future<Output = ()>>(
                         stop_attempt.cancel();
                     }
                     if response.is_ok() || refusals.lock().is_some() {
-                        observer.on_private_subscription(&queue, Some(response));
+                        observer.set_reads_private_queue(response.is_ok());
+                        observer.set_private_refusal(response.err());
                     }
                 }
             };
@@ -63,7 +66,7 @@ pub(super) async fn consume_both_queues<F: Future<Output = ()>>(
             refusals.lock().get_or_insert_default();
             stop.run_until_cancelled(sleep(delay)).await;
         }
-        observer.on_private_subscription(queue, None);
+        observer.set_private_refusal(None);
     };
     tokio::join!(biased; private, join_all(lanes));
 }

@@ -203,6 +203,40 @@ fn a_refusal_moves_the_links_back_and_resends_what_is_unacknowledged() {
     }
 }
 
+#[test]
+fn new_consumers_that_do_not_read_the_private_queue_move_the_links_back() {
+    simulate(default_settings(), async |mesh| {
+        stop_consumers(mesh).await;
+        for consumer in CONSUMERS {
+            mesh.wipe_node(consumer);
+            mesh.broker().forbid_private_queue(consumer);
+        }
+
+        mesh.checks_watermarks = false;
+        mesh.start_nodes().await;
+        mesh.run_for_seconds(240).await;
+        assert_eq!(mesh.modes(), [LinkMode::Denied; 2]);
+        mesh.drain_and_verify(60).await;
+    });
+}
+
+#[test]
+fn a_site_that_has_moved_back_still_replays_what_it_holds() {
+    simulate(default_settings(), async |mesh| {
+        mesh.checks_watermarks = false;
+        for site in SITES {
+            mesh.broker().forbid_private_queue(site);
+        }
+        mesh.run_for_seconds(30).await;
+        assert_eq!(mesh.modes(), [LinkMode::Denied; 2]);
+
+        kill_graphite(mesh).await;
+        assert!(mesh.wait_for_replays(120).await, "{:?}", mesh.restarts());
+        assert_eq!(mesh.lost_in_graphite(), 0);
+        mesh.drain_and_verify(60).await;
+    });
+}
+
 /// However messages vanish from the private queue, Graphite gets every line, and no watermark is early.
 async fn run_seed_with_losses(seed: u64) {
     let rng = &mut Rng::with_seed(seed);

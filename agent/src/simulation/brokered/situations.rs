@@ -220,18 +220,6 @@ fn the_mode_changes_node_by_node_without_duplicates() {
 }
 
 #[test]
-fn metrics_wait_for_their_site_if_the_consumers_stop_reading_the_private_queue_first() {
-    simulate(DeploymentSettings { is_negotiated: true, ..settings_without_acks() }, async |mesh| {
-        mesh.settings.is_negotiated = false;
-        for node in NODES {
-            mesh.reload_node(node).await;
-            mesh.run_for_seconds(30).await;
-        }
-        mesh.drain_and_verify(60).await;
-    });
-}
-
-#[test]
 fn a_retired_consumer_does_not_stop_the_watermark() {
     for settings in [settings_with_acks(), settings_without_acks()] {
         simulate(settings, async |mesh| {

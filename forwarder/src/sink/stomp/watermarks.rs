@@ -15,10 +15,10 @@ use super::{
     priority_header,
 };
 use crate::Clock;
-use crate::batch::Lane;
+use crate::batch::{Epoch, Lane};
 use crate::sink::SinkEvent;
 use crate::stomp::{StompClientConnection, UpstreamSessionError};
-use crate::wire::{self, BrokerMessageEnvelope};
+use crate::wire::{self, BrokerMessageEnvelope, EndToEndAckRequest, SendSeq};
 
 /// How often a session checks whether heartbeats are due.
 pub const HEARTBEAT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -137,6 +137,27 @@ pub async fn probe_with_empty_watermarks(
         };
         receipt?;
     }
+    connection.close(CLOSE_TIMEOUT).await
+}
+
+/// Sends one heartbeat of `run` that asks for a reply, and that comes after no other message.
+pub async fn request_reply(
+    mut connection: StompClientConnection,
+    settings: &StompSinkSettings,
+    run: Epoch,
+) -> Result<(), UpstreamSessionError> {
+    let heartbeat = BrokerMessageEnvelope {
+        sender: &settings.node,
+        send_seq: SendSeq { run, number: 0 },
+        lane: Lane::Fresh,
+        is_heartbeat: true,
+        ack_request: Some(EndToEndAckRequest::default()),
+    };
+    let options = WatermarkSendOptions {
+        lane: Lane::Fresh,
+        headers: heartbeat.heartbeat_headers(&settings.mesh),
+    };
+    queue_watermark(&mut connection, settings, &wire::encode_watermark_header(b"{}"), &options);
     connection.close(CLOSE_TIMEOUT).await
 }
 

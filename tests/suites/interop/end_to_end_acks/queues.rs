@@ -1,5 +1,6 @@
 //! Links without any optional key move between the named and the private queue, and whisper ends with exact values.
 
+use tests::deployment::forward_to_graphite;
 use tests::process::ChildProcess;
 use tests::servers::broker::PASSCODE;
 use tests::servers::carbon::CarbonCache;
@@ -184,4 +185,36 @@ fn a_replay_repairs_a_purge_from_before_the_first_reply() {
     let replay = mesh.run_on_c1("replay --from 1h");
     assert!(replay.status.success(), "{replay:?}");
     mesh.wait_for_whisper(&carbon);
+}
+
+#[test]
+fn a_subscription_to_another_queue_does_not_move_a_link_back() {
+    let broker = BrokerServer::shared(BrokerKind::RabbitMq);
+    let graphite = MockGraphite::standalone();
+    let (queue, other_queue) = (unique_queue("collected"), unique_queue("other"));
+    let deployment = Deployment::new("two-queues", &["us", "hub"]);
+    let collect = format!("collect: [{{ from: eu }}, {{ from: eu, name: other, queue: {other_queue} }}]");
+    let topology = deployment
+        .topology()
+        .mesh(&queue[1..].replace(['/', '.'], "-"))
+        .queue(&queue)
+        .broker("eu", broker.address(), &[])
+        .agent("us", &[&format!("forward: {{ to: eu, queue: {queue} }}"), "serve: true"])
+        .agent("hub", &[&collect, &forward_to_graphite("graphite", graphite.address())])
+        .to_yaml();
+    let topology = deployment
+        .scratch()
+        .write("topology.yaml", &format!("{topology}queues: [{other_queue}]\n"));
+    let [hub, us] = ["hub", "us"].map(|name| deployment.start_agent(name, &topology));
+
+    // This spans several keepalives of the idle subscription.
+    let until_ms = now_ms() + 35_000;
+    poll_until(WAIT_TIMEOUT, "a later watermark", || {
+        let watermarks = hub.status()["complete"].clone();
+        let has_passed = |watermark: &Value| {
+            watermark["origin"] == "us" && watermark["until_ms"].as_i64() > Some(until_ms)
+        };
+        ok_if(watermarks.as_array().unwrap().iter().any(has_passed), watermarks)
+    });
+    assert_eq!(us.log().matches("moving to the").count(), 1, "{}", us.log());
 }

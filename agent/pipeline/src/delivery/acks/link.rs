@@ -15,7 +15,9 @@ use topology::model::Link;
 
 use super::queue_choice::QueueChoice;
 use super::session::{MAX_RECONNECT_DELAY, RefusalBackoff};
-use super::{AckTracker, LinkAckState, ReplyQueueDirection};
+use super::{
+    AckTracker, LinkAckState, READER_SILENCE_TIMEOUT, ReplyQueueDirection, is_within_silence_timeout,
+};
 
 /// The response to a probe of the private queue. `None` if there was no session.
 type ProbeResult = Option<Result<(), UpstreamSessionError>>;
@@ -70,6 +72,7 @@ impl EndToEndAckLink {
             let previous = std::mem::take(state);
             *state = LinkAckState {
                 readers: previous.readers,
+                has_isolated_readers: previous.has_isolated_readers,
                 choice: QueueChoice {
                     is_private,
                     counts_receipts: self.settings.negotiates_acks,
@@ -115,6 +118,22 @@ impl EndToEndAckLink {
             biased;
             never = self.follow_mode() => match never {},
             () = is_due => {}
+        }
+    }
+
+    /// Completes once no reader of the private queue has replied for a while.
+    pub(crate) async fn wait_for_silence(&self) {
+        loop {
+            sleep(READER_SILENCE_TIMEOUT).await;
+            let is_silent = self.with_state(|state| {
+                let mut readers = state.readers.iter();
+                !readers.any(|(name, &time)| {
+                    is_within_silence_timeout(time) && state.choice.readers[name] != Some(false)
+                })
+            });
+            if is_silent == Some(true) {
+                return;
+            }
         }
     }
 

@@ -35,8 +35,6 @@ impl NamedQueueAcks {
     /// can be from before a restart.
     pub(super) fn for_watermark(&mut self, send_seqs: &SeqRangeSet) -> SeqRangeSet {
         self.runs.extend(send_seqs.epochs().map(|(run, _)| run.clone()));
-        self.acknowledged
-            .intersection(send_seqs)
-            .lowest_ranges_per_epoch(MAX_RELAYED_RANGES)
+        self.acknowledged.clone().lowest_ranges_per_epoch(MAX_RELAYED_RANGES)
     }
 }

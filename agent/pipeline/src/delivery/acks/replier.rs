@@ -60,8 +60,10 @@ pub(crate) struct AckReplier {
     replays: ReplayManager,
     /// Set in a consumer.
     pub(crate) pacer: Option<CatchUpPacer>,
-    /// See [`AckReply::private_queues`].
-    private_queues: Arc<Mutex<Option<BTreeMap<String, bool>>>>,
+    /// The destination of the private queue that stands in for the subscription's queue.
+    pub(crate) private_queue: String,
+    /// `None` until the broker has responded to the subscription.
+    reads_private_queue: Arc<Mutex<Option<bool>>>,
     /// By agent name.
     senders: Arc<Mutex<BTreeMap<String, PendingEndToEndAckReply>>>,
     /// Notified when a reply becomes due earlier than planned.
@@ -172,7 +174,7 @@ impl AckReplier {
     /// Creates the replier for a subscription at `broker`. It starts by greeting the agents that expect replies.
     pub(crate) fn new(
         broker: &str,
-        has_private_queue: bool,
+        private_queue: String,
         watermark_tracker: WatermarkTracker,
         replays: ReplayManager,
     ) -> Self {
@@ -188,17 +190,16 @@ impl AckReplier {
             watermark_tracker,
             replays,
             pacer: None,
-            private_queues: Arc::new(Mutex::new(has_private_queue.then(BTreeMap::new))),
+            private_queue,
+            reads_private_queue: Arc::default(),
             senders: Arc::new(Mutex::new(senders)),
             schedule_changed: Arc::default(),
         }
     }
 
-    /// Records whether this node reads the private `queue`, and tells the agents about a change at once.
-    pub(crate) fn set_reads_private_queue(&self, queue: &str, is_reading: bool) {
-        let queues = Some([(queue.to_owned(), is_reading)].into());
-        let previous_queues = std::mem::replace(&mut *self.private_queues.lock(), queues.clone());
-        if previous_queues == queues {
+    /// Records whether this node reads the private queue, and tells the agents about a change at once.
+    pub(crate) fn set_reads_private_queue(&self, is_reading: bool) {
+        if self.reads_private_queue.lock().replace(is_reading) == Some(is_reading) {
             return;
         }
         for state in self.senders.lock().values_mut() {
@@ -213,7 +214,7 @@ impl AckReplier {
 
         let Some(request) = envelope.ack_request else {
             // On the named queue, a link asks only in its heartbeats, to learn whether it can move.
-            if envelope.is_heartbeat || self.private_queues.lock().is_none() {
+            if envelope.is_heartbeat || !self.watermark_tracker.expects_replies(envelope.sender) {
                 senders.remove(envelope.sender);
             }
             return;
@@ -302,7 +303,13 @@ impl AckReplier {
         let mut replies = Vec::new();
         for (sender, AckReplyDraft { mut reply, repeat_from }) in drafts {
             let queue = reply_queue_name(&plan.mesh, &sender);
-            reply.private_queues = self.private_queues.lock().clone();
+            let is_reading = *self.reads_private_queue.lock();
+            reply.private_queues = Some(
+                is_reading
+                    .map(|reads| (self.private_queue.clone(), reads))
+                    .into_iter()
+                    .collect(),
+            );
             reply.sent_ms = Some(clock.now());
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.pace = self.pacer.as_ref().and_then(ReaderPace::from_pacer);

@@ -49,7 +49,7 @@ pub struct AckReply {
     /// Always true. 0.7.0 ignores a reply without it.
     pub(super) reads_columnar: bool,
     /// Whether the reader reads a private queue, by destination. Empty until the broker has responded to the
-    /// subscription. `None` if the reader has no private queue, because of its topology or its release.
+    /// subscription. `None` if the reader runs 0.7.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) private_queues: Option<BTreeMap<String, bool>>,
     /// The agent's lines that the reader has rejected since it started.

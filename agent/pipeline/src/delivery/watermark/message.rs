@@ -162,7 +162,7 @@ pub struct WatermarkMessage {
     /// Recent downtimes of the origins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) downtimes: Vec<AgentDowntime>,
-    /// The listed messages that some reader has acknowledged to the sender.
+    /// The messages on the named queue that some reader has acknowledged to the sender.
     #[serde(default, skip_serializing_if = "SeqRangeSet::is_empty")]
     pub(super) acknowledged: SeqRangeSet,
     #[serde(flatten)]

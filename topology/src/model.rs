@@ -39,7 +39,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use acks::{BrokerAckMode, private_queue_name, reply_queue_name};
+pub use acks::{BrokerAckMode, PRIVATE_QUEUE_PREFIX, private_queue_name, reply_queue_name};
 pub use aggregate::{
     Aggregate, AggregateFunction, AggregateOutput, DEFAULT_AGGREGATE_MEMORY_BYTES, ResultTimestamp,
     aggregation_delay, default_aggregate_wait, is_cumulative_series_name, longest_waits,

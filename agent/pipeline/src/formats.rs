@@ -4,9 +4,7 @@ use test_support::formats::{assert_keywords, assert_round_trip, read_variants};
 
 use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::reply::AckReply;
-use crate::delivery::replay::state::{
-    DatabaseRecoveryHistory, DatabaseRestartEvidence, ReplaySourceState, RestartRecoveryState,
-};
+use crate::delivery::replay::state::{DatabaseRecoveryHistory, ReplaySourceState, RestartRecoveryState};
 use crate::delivery::watermark::{CompetitorSnapshot, UnverifiedDeliveryReason, WatermarkMessage};
 
 #[test]
@@ -24,7 +22,6 @@ fn state_files_keep_their_format() {
 #[test]
 fn variants_keep_their_json_keywords() {
     assert_keywords("direction", read_variants::<ReplyQueueDirection>("direction"));
-    assert_keywords("restart_evidence", read_variants::<DatabaseRestartEvidence>("restart_evidence"));
     assert_keywords("restart_state", read_variants::<RestartRecoveryState>("restart_state"));
     assert_keywords("source_state", read_variants::<ReplaySourceState>("source_state"));
     assert_keywords("unverified_reason", read_variants::<UnverifiedDeliveryReason>("unverified_reason"));

@@ -35,6 +35,11 @@ pub(crate) fn is_queue_not_found(text: &str) -> bool {
     text.to_ascii_lowercase().contains("not_found")
 }
 
+/// Whether RabbitMQ reports that a queue is no stream.
+pub(crate) fn is_stream_offset_rejected(text: &str) -> bool {
+    text.contains("x-stream-offset")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,5 +1,8 @@
 //! The acknowledgement mode of a broker, and the queues that end-to-end acknowledgements need.
 
+/// The start of the destination of each private queue.
+pub const PRIVATE_QUEUE_PREFIX: &str = "/queue/packetboat.acks.data.";
+
 /// Which acknowledgement allows an agent to delete a batch that it has sent to a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokerAckMode {
@@ -19,5 +22,5 @@ pub fn reply_queue_name(mesh: &str, agent: &str) -> String {
 pub fn private_queue_name(mesh: &str, queue: &str) -> String {
     let queue = super::graph::canonical_queue_name(queue);
     let name = queue.strip_prefix("/queue/").unwrap_or(queue);
-    format!("/queue/packetboat.acks.data.{mesh}.{name}")
+    format!("{PRIVATE_QUEUE_PREFIX}{mesh}.{name}")
 }

@@ -1,6 +1,8 @@
 //! `packetboat topology check --node`: preflight checks for running a node on this host. Verifies that the node can
 //! read its files, bind its ports, write its spool, log in to its upstreams, use their queues and query graphite-web.
 
+mod queues;
+
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::future::ready;
@@ -11,9 +13,8 @@ use std::time::Duration;
 
 use ::topology::flows::{OutboundConnection, OutboundServerSettings};
 use ::topology::model::{
-    AgentOrConsumer, BacklogId, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, GraphiteConfirmMode, Mesh,
-    NodeSettingsRef, PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings, Upstream,
-    private_queue_name, reply_queue_name,
+    AgentOrConsumer, DEFAULT_SPOOL_BYTES, DatabaseUpstream, Endpoint, GraphiteConfirmMode, Mesh,
+    NodeSettingsRef, PasscodeHashSetting, PollTarget, StompUpstream, TlsServerSettings,
 };
 use access::clients::bind;
 use access::users::check_hash_file;
@@ -21,16 +22,12 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use forwarder::Clock;
 use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp, find_own_listener, is_send_queue_hidden};
 use forwarder::sink::prometheus;
-use forwarder::sink::stomp::queue::check_may_send;
-use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
+use forwarder::stomp::{self, StompClientSettings};
 use forwarder::tls::{CertificateWithKey, TrustStore};
 use futures_util::future::{LocalBoxFuture, join_all};
 use inputs::graphite::{UnixSocketError, is_stale_socket};
 use inputs::poll::munin::MuninConnection;
 use inputs::poll::prometheus as exporters;
-use pipeline::delivery::{
-    AckReply, ReplyQueueDirection, private_queue_remedy, reply_queue_remedy, subscribe_to_replies,
-};
 use pipeline::links::consumer_spool_config;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
@@ -38,7 +35,6 @@ use socket2::Type;
 use spool::{disk_free_bytes, memory_file_system};
 use status::carbon::check_graphite_web;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::local_node::node_dir;
@@ -50,8 +46,6 @@ use crate::cli::{CliError, STATE_ROOT_DIR, wrap};
 const RUNTIME_DIR: &str = "/run/packetboat";
 /// Maximum number of concurrent checks. Each uses a file descriptor, and an agent may poll thousands of targets.
 const MAX_CONCURRENT_CHECKS: usize = 32;
-/// How long a broker may take to confirm the use of a reply queue.
-const REPLY_RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Graphite protocol does not identify the server implementation.
 const GRAPHITE_DURABILITY_NOTE: &str = "; durability depends on the receiver and its settings, see \
      \"Graphite acknowledgements\" in /usr/share/doc/packetboat/docs/reference/databases.md";
@@ -92,7 +86,7 @@ pub(in crate::cli) fn collect_check_outcomes(
 ) -> Result<Vec<CheckOutcome>> {
     let mut all_checks = build_host_checks(node, replaced_pid);
     all_checks.extend(build_graphite_web_checks(node));
-    all_checks.extend(build_reply_queue_checks(mesh, node));
+    all_checks.extend(queues::build_checks(mesh, node));
     all_checks.extend(build_sender_verification_checks(mesh, node));
 
     let semaphore = Semaphore::new(MAX_CONCURRENT_CHECKS);
@@ -268,64 +262,6 @@ fn build_graphite_web_checks(node: NodeSettingsRef<'_>) -> Vec<PreflightCheck<'_
     checks
 }
 
-/// Returns a check for each queue that `node` needs for end-to-end acknowledgements.
-fn build_reply_queue_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<PreflightCheck<'m>> {
-    let view = mesh.context_for_node(node.name);
-    let (links, sources) = match node.definition {
-        AgentOrConsumer::Agent(agent) => {
-            let sources = agent
-                .collect
-                .iter()
-                .map(|source| (&source.from, &source.upstream))
-                .collect();
-            (&*agent.forward, sources)
-        }
-        AgentOrConsumer::Consumer(consumer) => (&[][..], vec![(&consumer.from, &consumer.broker)]),
-    };
-
-    // The node receives acknowledgements on its own reply queue.
-    let mut checks = Vec::new();
-    let mut queues = BTreeMap::new();
-    for link in links {
-        let Upstream::Stomp(upstream) = &link.upstream else {
-            continue;
-        };
-        for mapping in link.queues.iter() {
-            let backlog = BacklogId::for_link(&link.name, &mapping.queue, &mesh.queue).to_string();
-            if !view.end_to_end_backlogs.contains_key(&backlog) {
-                continue;
-            }
-
-            let reply_queue = reply_queue_name(&mesh.name, node.name);
-            let key = (link.to.concat(), reply_queue.clone(), ReplyQueueDirection::Receive);
-            queues.entry(key).or_insert(upstream);
-
-            let queue = private_queue_name(&mesh.name, &mapping.destination);
-            let subject = format!("{queue} on {}", link.to.concat());
-            let result = check_private_queue(upstream, queue, reply_queue, node.name);
-            checks.push(PreflightCheck::new(CheckKind::PrivateQueue, subject, result));
-        }
-    }
-
-    // It sends acknowledgements to the reply queue of each sender.
-    for (broker, upstream) in sources {
-        for feed in &view.feeds {
-            if feed.has_end_to_end_acks && feed.broker.as_ref() == Some(broker) {
-                let queue = reply_queue_name(&mesh.name, &feed.sender);
-                queues.insert((broker.clone(), queue, ReplyQueueDirection::Send), upstream);
-            }
-        }
-    }
-
-    for ((broker, queue, direction), upstream) in queues {
-        let subject = format!("{queue} on {broker}");
-        let may_fall_back = view.negotiating_brokers.contains(&broker);
-        let result = check_reply_queue(upstream, queue, direction, may_fall_back, node.name);
-        checks.push(PreflightCheck::new(CheckKind::ReplyQueue, subject, result));
-    }
-    checks
-}
-
 /// Returns a check for each broker with `verify_senders` that `node` connects to.
 fn build_sender_verification_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) -> Vec<PreflightCheck<'m>> {
     let mut upstreams = BTreeMap::new();
@@ -351,69 +287,6 @@ fn build_sender_verification_checks<'m>(mesh: &Mesh, node: NodeSettingsRef<'m>) 
         }));
     }
     checks
-}
-
-/// Sends a probe to the private `queue`. An account that may use only the named queue is a supported setup. An account
-/// with a `reply_queue` was meant to have end-to-end acknowledgements, so for it a missing grant is a fault.
-async fn check_private_queue(
-    upstream: &StompUpstream,
-    queue: String,
-    reply_queue: String,
-    node: &str,
-) -> Result<String> {
-    let connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
-    let error = match check_may_send(connection, &queue, &upstream.send_headers).await {
-        Err(UpstreamSessionError::ErrorFrame(error)) => error,
-        result => return Ok(result.map(|()| "this node can send metrics".to_owned())?),
-    };
-
-    let may_fall_back = false;
-    let replies =
-        check_reply_queue(upstream, reply_queue, ReplyQueueDirection::Receive, may_fall_back, node).await;
-    let remedy = private_queue_remedy(&error, &queue);
-    ensure!(replies.is_err(), "{error}. {remedy}");
-    Ok(format!("denied, so the named queue will be used. {remedy}"))
-}
-
-/// Subscribes to a reply queue without consuming from it, or sends it an empty reply.
-async fn check_reply_queue(
-    upstream: &StompUpstream,
-    queue: String,
-    direction: ReplyQueueDirection,
-    may_fall_back: bool,
-    node: &str,
-) -> Result<String> {
-    let mut connection = stomp::connect(upstream, Some(node), &StompClientSettings::default()).await?;
-    match direction {
-        ReplyQueueDirection::Receive => subscribe_to_replies(&mut connection, &queue, &upstream.send_headers),
-        ReplyQueueDirection::Send => {
-            let wants_receipt = true;
-            AckReply::default().send(&mut connection, &queue, wants_receipt, Clock::system().now());
-        }
-    }
-
-    let is_rabbitmq = connection.connected_frame().may_be_rabbitmq();
-    match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
-        Ok(Err(UpstreamSessionError::ErrorFrame(error))) if may_fall_back => {
-            return Ok(format!(
-                "denied, so the broker's receipt will count as delivery. {}",
-                reply_queue_remedy(&error)
-            ));
-        }
-        Ok(Err(UpstreamSessionError::ErrorFrame(error))) => {
-            bail!("{error}. {}", reply_queue_remedy(&error))
-        }
-        Ok(response) => response?,
-        // RabbitMQ 4.4 sends no receipt for a queue that does not exist, but it does report a missing permission.
-        Err(_) if is_rabbitmq && direction == ReplyQueueDirection::Send => {
-            return Ok("not rejected, but not confirmed either; the queue exists once its agent has started"
-                .to_owned());
-        }
-        Err(_) => bail!(UpstreamSessionError::Timeout(REPLY_RECEIPT_TIMEOUT)),
-    };
-
-    connection.close(CONNECT_TIMEOUT).await.ok();
-    Ok(format!("this node can {} acknowledgements", <&str>::from(direction)))
 }
 
 /// Checks that the spool directory is writable and that the disk has enough space for the spool size limit.

@@ -183,8 +183,9 @@ fn unverified_remedy(reason: UnverifiedDeliveryReason) -> &'static str {
         }
         UnverifiedDeliveryReason::Unacknowledged => {
             "the broker had confirmed them, or `packetboat spool replay` had yet to send them, but the spool was \
-             full or corrupt, or another program may have read them. The range is cleared if the consumers \
-             acknowledge them. If it stays after they have caught up, check the graphs for that period"
+             full or corrupt. The range is cleared if the consumers acknowledge them. If it stays after they \
+             have caught up, check the graphs for that period. If the link has left the private queue, they may \
+             still be there, so let a consumer read it"
         }
         UnverifiedDeliveryReason::ReaderReplaced => {
             "it had acknowledged them from its own spool. If the link has `hold`, resend that period from \

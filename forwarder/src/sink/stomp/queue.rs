@@ -1,4 +1,4 @@
-//! Ensures that a link's destination queue exists in RabbitMQ, and tests the permission to send.
+//! Ensures that a link's destination queue exists in RabbitMQ, and tests the permissions on a queue.
 //!
 //! RabbitMQ confirms and then drops a message for a queue that does not exist. It creates the queue for `/queue/NAME`
 //! only on the first SEND of a session, and never creates one for `/amq/queue/NAME`. [`declare_queue`] and
@@ -89,6 +89,28 @@ pub async fn check_may_send(
 
     wait_for_response(&mut connection).await?;
     connection.close(CLOSE_TIMEOUT).await
+}
+
+/// Checks that the user may subscribe to `destination`, without consuming a message.
+pub async fn check_may_read(
+    mut connection: StompClientConnection,
+    destination: &str,
+    headers: &[(String, String)],
+) -> Result<(), UpstreamSessionError> {
+    // RabbitMQ rejects the offset once it has checked the permissions. The other brokers apply the selector.
+    let probe_headers = [
+        ("x-stream-offset", "next"),
+        ("selector", "1 = 0"),
+        ("subscription-type", "ANYCAST"),
+        ("receipt", "found"),
+    ];
+    connection.subscribe(destination, "found", borrow_headers(headers).chain(probe_headers));
+
+    match wait_for_response(&mut connection).await {
+        Ok(()) => connection.close(CLOSE_TIMEOUT).await,
+        Err(UpstreamSessionError::ErrorFrame(text)) if error_text::is_stream_offset_rejected(&text) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 async fn wait_for_response(connection: &mut StompClientConnection) -> Result<(), UpstreamSessionError> {

@@ -48,7 +48,9 @@ fn survives_strangers_purges_and_denials(kind: BrokerKind) {
     let carbon = CarbonCache::start_with(LIMITED_CACHE);
     let mut mesh = AckedMesh::with_defaults(&broker, &carbon).launch(&[]);
     mesh.wait_for_private_queue();
-    assert!(mesh.check_node("us").contains("ok     data queue"), "{}", mesh.check_node("us"));
+    for node in ["us", "c1"] {
+        assert!(mesh.check_node(node).contains("this node can use it"), "{}", mesh.check_node(node));
+    }
 
     let private_queue = mesh.private_queue();
     steal_messages(&mut mesh, &broker, &private_queue, 10);
@@ -217,4 +219,21 @@ fn a_subscription_to_another_queue_does_not_move_a_link_back() {
         ok_if(watermarks.as_array().unwrap().iter().any(has_passed), watermarks)
     });
     assert_eq!(us.log().matches("moving to the").count(), 1, "{}", us.log());
+}
+
+#[test]
+fn the_check_stops_a_consumer_that_may_reply_but_not_read_the_private_queue() {
+    let mut broker = BrokerServer::start(BrokerKind::RabbitMq);
+    let mesh = AckedMesh::new_stopped(&broker);
+    broker.rabbitmqctl(&["add_user", "reader", PASSCODE]);
+    broker.rabbitmqctl(&["set_permissions", "reader", "^acked", r"^amq\.default$", "^acked"]);
+
+    let file = mesh.write_topology("topology.yaml", &[]);
+    let passcode_file = mesh.deployment.scratch().write("reader.passcode", PASSCODE);
+    let login = format!("from: eu, login: reader, passcode_file: {}", passcode_file.display());
+    let topology = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, topology.replace("from: eu", &login)).unwrap();
+
+    let output = mesh.check_node("c1");
+    assert!(output.contains("FAULT  data queue") && output.contains("set_permissions"), "{output}");
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
 use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
 use forwarder::{Epoch, WallTime};
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use spool::{ReaderAckReport, SeqRangeSet};
 use tokio::time::timeout;
@@ -205,8 +206,8 @@ pub(crate) async fn wait_for_broker_response(
 pub fn reply_queue_remedy(error: &str) -> &'static str {
     match UpstreamSessionError::ErrorFrame(error.to_owned()).classify().kind {
         LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
-            "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of the \
-             agent's user, and '^amq\\.default$' to the write pattern of the consumers' users"
+            "With `rabbitmqctl set_permissions`, add '^packetboat\\.acks\\.' to the configure and read patterns of all \
+             nodes' users, and '^amq\\.default$' to their write patterns"
         }
         LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
             "Delete that reply queue with `rabbitmqctl delete_queue`. It contains no metrics, and the agent recreates it"
@@ -220,16 +221,22 @@ pub fn reply_queue_remedy(error: &str) -> &'static str {
 
 /// The fix for the `error` with which a broker refuses the private `queue`.
 pub fn private_queue_remedy(error: &str, queue: &str) -> String {
-    let name = queue.trim_start_matches("/queue/");
+    let name = percent_decode_str(queue.trim_start_matches("/queue/")).decode_utf8_lossy();
     match UpstreamSessionError::ErrorFrame(error.to_owned()).classify().kind {
         LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => format!(
             "Install the broker's bundle of this release. Without one, use `rabbitmqctl set_permissions` to add \
              '|^{}$' to the configure and write patterns of the agents' users, and to the configure and read \
              patterns of the consumers' users",
-            name.replace('.', "\\.")
+            regex_syntax::escape(&name)
         ),
+        LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
+            format!(
+                "Give `headers.send` and `headers.subscribe` the same queue arguments, and replace '{name}'"
+            )
+        }
         _ => format!(
-            "Let the agents create and write '{name}', and the consumers read it; see docs/reference/brokers.md"
+            "Let the agents create and write '{name}', and the consumers read it. The broker's limit on queues must \
+             allow for it too"
         ),
     }
 }

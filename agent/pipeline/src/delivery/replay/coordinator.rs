@@ -653,7 +653,6 @@ impl GraphiteRestartRecord {
             link: link.to_owned(),
             server: server.to_owned(),
             cause,
-            evidence: cause.to_evidence(),
             detected_ms: now,
             first_ms: range.first,
             last_ms: range.last,

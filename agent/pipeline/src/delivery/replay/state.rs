@@ -61,9 +61,6 @@ pub struct GraphiteRestartRecord {
     /// How the contact broke.
     #[serde(default)]
     pub cause: ContactBreakCause,
-    /// The nearest equivalent of `cause`. The previous release cannot parse a record without it, and the next may omit it.
-    #[serde(default)]
-    pub(super) evidence: DatabaseRestartEvidence,
     /// When this node noticed the break.
     pub detected_ms: WallTime,
     /// The start of the deliveries that may be lost.
@@ -83,15 +80,6 @@ pub struct GraphiteRestartRecord {
     pub ended_ms: Option<WallTime>,
     /// Why it is unverified, or will be once its replay has finished.
     pub reason: Option<String>,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum DatabaseRestartEvidence {
-    #[default]
-    Refused,
-    WriterCrashed,
-    WriterRebooted,
 }
 
 /// Why a writer has lost contact with a Graphite server.
@@ -175,14 +163,6 @@ impl ContactBreakCause {
     /// Whether the database itself has shown that it lost metrics.
     pub(super) fn proves_loss(self) -> bool {
         self.is_reported() || self == Self::Restarted
-    }
-
-    pub(super) fn to_evidence(self) -> DatabaseRestartEvidence {
-        match self {
-            Self::WriterStopped | Self::LinkReplaced => DatabaseRestartEvidence::WriterRebooted,
-            Self::WriterCrashed => DatabaseRestartEvidence::WriterCrashed,
-            _ => DatabaseRestartEvidence::Refused,
-        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
-use topology::model::{BrokerToSurvey, RosterMember};
+use topology::model::{BrokerToSurvey, PRIVATE_QUEUE_PREFIX, RosterMember};
 use topology::text::truncate;
 
 use super::members::{host_label, systemd_unit};
@@ -205,7 +205,12 @@ fn find_unconsumed_queues(results: &SurveyResults<'_>, nodes: &[MeshNodeView]) -
     }
     for (broker, response) in &results.brokers {
         let Ok(state) = response else { continue };
-        for stats in &state.queues {
+        // A private queue has the same readers as its named queue, which stands for both.
+        for stats in state
+            .queues
+            .iter()
+            .filter(|stats| !stats.name.starts_with(PRIVATE_QUEUE_PREFIX))
+        {
             queues.entry((broker, &stats.name)).or_default().stats = Some(stats);
         }
     }

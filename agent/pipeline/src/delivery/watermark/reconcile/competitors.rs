@@ -42,9 +42,6 @@ pub struct CompetitorSnapshot {
     mesh: String,
     name: String,
     feeds: FeedCheckpoints,
-    /// Always empty. The key is part of the released response.
-    #[serde(skip_deserializing)]
-    holes: [(); 0],
     /// Newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     downtimes: Vec<AgentDowntime>,
@@ -123,7 +120,6 @@ impl WatermarkTracker {
             mesh: state.plan.mesh.clone(),
             name: state.plan.node.clone(),
             feeds: state.feed_checkpoints(FeedWatermarkState::checkpoint_for_competitors),
-            holes: [],
             downtimes: state.downtimes.entries.clone(),
             backlog_written_ms: state.arrivals.backlog_written_at,
             in_progress,

@@ -151,7 +151,7 @@ impl PoisonDetector {
 
         let has_undelivered_batches =
             in_flight > 0 || self.consecutive_rejections > MAX_CONSECUTIVE_REJECTIONS;
-        self.session.has_stopped_accepting = has_undelivered_batches && (!has_confirmed || is_timeout);
+        self.session.has_stopped_accepting = is_timeout || (has_undelivered_batches && !has_confirmed);
 
         if has_lost && !has_confirmed && !is_timeout {
             self.failed_sessions = self.failed_sessions.saturating_add(1);
@@ -166,8 +166,7 @@ impl PoisonDetector {
         self.session.has_confirmed
     }
 
-    /// Whether the upstream stopped accepting batches in the last session: it confirmed none, or timed out on the
-    /// remaining ones.
+    /// Whether the upstream stopped accepting batches in the last session: it confirmed none, or timed out.
     pub(super) fn has_upstream_stopped_accepting(&self) -> bool {
         self.session.has_stopped_accepting
     }

@@ -173,6 +173,9 @@ pub struct StompSink {
     fatal_error: Option<SinkError>,
     /// When the last receipt arrived, or when the first SEND after an idle period was sent.
     progress_at: Instant,
+    /// Whether a heartbeat awaits its receipt while messages are unacknowledged. The link may then send no batch that
+    /// could time out instead.
+    awaits_probe: bool,
     /// When to check for heartbeats next. `None` until the first watermark, and if the session sends no heartbeats.
     heartbeat_at: Option<Instant>,
 }
@@ -226,6 +229,7 @@ impl StompSink {
             confirmed_send_at: None,
             fatal_error: None,
             progress_at: Instant::now(),
+            awaits_probe: false,
             heartbeat_at: None,
         }
     }
@@ -490,6 +494,7 @@ impl StompSink {
     /// Confirms the matching SEND, unless the receipt reports that an agent rejected the batch. Unknown and duplicate
     /// receipts are ignored.
     fn on_receipt(&mut self, receipt: UpstreamReceiptFrame) {
+        self.awaits_probe = false;
         if receipt.id == PROBE_RECEIPT {
             self.events.push_back(SinkEvent::ProbeConfirmed);
             return;
@@ -532,7 +537,7 @@ impl StompSink {
     /// Drives the session until there is an event, the session closes, or at most `max_queued_bytes` are waiting to be
     /// written. Cancel-safe.
     async fn drive_session(&mut self, max_queued_bytes: Option<usize>) {
-        let result = if self.in_flight.is_empty() {
+        let result = if self.in_flight.is_empty() && !self.awaits_probe {
             self.wait_for_wakeup(max_queued_bytes).await
         } else {
             let deadline = self.progress_at + self.settings.receipt_timeout;

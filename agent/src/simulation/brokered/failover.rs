@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::deployment::{DeploymentSettings, NODES, SimulatedDeployment};
-use super::situations::{settings_with_acks, simulate};
+use super::situations::{settings_with_acks, simulate, stop_consumers};
 use crate::simulation::mesh::SimulatedMesh;
 use crate::simulation::network::SimulatedNetwork;
 use crate::simulation::scenario::{
@@ -137,4 +137,17 @@ fn probing_a_hung_broker_node_delays_no_metrics_and_ends_in_a_failback() {
             mesh.drain_and_verify(120).await;
         });
     }
+}
+
+#[test]
+fn a_link_that_waits_for_its_readers_leaves_a_broker_node_that_accepts_nothing() {
+    simulate(redundant_settings(), async |mesh| {
+        stop_consumers(mesh).await;
+        mesh.run_for_seconds(30).await;
+        mesh.broker().purge();
+        mesh.broker().ignored_at_first_node = Some("SEND");
+
+        mesh.start_nodes().await;
+        mesh.drain_and_verify(300).await;
+    });
 }

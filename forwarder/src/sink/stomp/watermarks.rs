@@ -103,6 +103,12 @@ impl StompSink {
         {
             envelope.headers.push(("receipt", PROBE_RECEIPT.to_owned()));
             self.events.push_back(SinkEvent::ProbeSent);
+
+            let request = settings.acks.as_ref().and_then(|acks| acks.heartbeat_request());
+            if !self.awaits_probe && request.is_some_and(|request| !request.oldest_unacked.is_empty()) {
+                self.awaits_probe = true;
+                self.progress_at = Instant::now();
+            }
         }
 
         for watermark in &watermarks {

@@ -132,7 +132,7 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
 
     // These defaults depend on other nodes, so they need the complete mesh.
     crate::remote_write_paths::adapt_links_to_their_databases(&mut mesh);
-    resolve::hold_on_negotiating_links(&mut mesh);
+    resolve::hold_on_acknowledged_links(&mut mesh);
     resolve::assign_private_queues(&mut mesh);
     Ok(mesh)
 }

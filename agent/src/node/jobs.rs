@@ -337,7 +337,6 @@ impl NodeJobRunner {
                     link_index,
                     pacer: watch.catch_up_pacer().clone(),
                     endpoint_health: watch.endpoint_health().clone(),
-                    clock: node.clock.clone(),
                 })
             } else {
                 None

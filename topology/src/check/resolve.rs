@@ -62,18 +62,22 @@ pub(super) fn resolve_nodes(drafts: &MeshDraft<'_>, default_queue: &str) -> (Vec
 }
 
 /// Gives the default `hold` to each link that asks the readers of its queue for acknowledgements.
-pub(crate) fn hold_on_negotiating_links(mesh: &mut Mesh) {
+pub(crate) fn hold_on_acknowledged_links(mesh: &mut Mesh) {
     let graph = MeshGraph::from_mesh(mesh);
-    let negotiating_links: Vec<bool> = mesh
+    let acknowledged_links: Vec<bool> = mesh
         .agents
         .iter()
         .flat_map(|agent| &agent.forward)
-        .map(|link| graph.negotiates_with_readers(link))
+        .map(|link| {
+            link.queues
+                .iter()
+                .any(|queue| graph.expects_acks(link, &queue.destination))
+        })
         .collect();
 
     let links = mesh.agents.iter_mut().flat_map(|agent| &mut agent.forward);
-    for (link, is_negotiating) in links.zip(negotiating_links) {
-        if is_negotiating && !link.is_hold_explicit {
+    for (link, is_acknowledged) in links.zip(acknowledged_links) {
+        if is_acknowledged && !link.is_hold_explicit {
             link.hold = Some(HoldRetention::DEFAULT);
         }
     }
@@ -165,7 +169,7 @@ impl MeshDraftResolver<'_> {
             link.hold = match link.upstream.database() {
                 Some(DatabaseUpstream::Graphite(_)) => Some(HoldRetention::DEFAULT),
                 Some(database) => HoldRetention::for_automatic_replay(database),
-                // Whether a link negotiates depends on the readers of its queue, which are not resolved yet.
+                // Without `acks`, it depends on the readers of the queue, which are not resolved yet.
                 None => broker
                     .filter(|broker| broker.acks == Some(BrokerAckMode::EndToEnd))
                     .map(|_| HoldRetention::DEFAULT),

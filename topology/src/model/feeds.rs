@@ -325,15 +325,6 @@ impl<'m> MeshGraph<'m> {
         is_used.then(|| private_queue_name(&self.mesh().name, queue))
     }
 
-    /// Whether `link` asks for acknowledgements although its broker has no `acks` setting.
-    pub(crate) fn negotiates_with_readers(&self, link: &'m Link) -> bool {
-        link.negotiates_acks
-            && link
-                .queues
-                .iter()
-                .any(|queue| self.expects_acks(link, &queue.destination))
-    }
-
     /// The number of backlogs that are sent to the same `queue` as `link`, including its own.
     pub(crate) fn count_senders(&self, link: &'m Link, queue: &'m str) -> usize {
         let backlogs = link

@@ -9,9 +9,10 @@ use std::time::Duration;
 use anyhow::Result;
 use forwarder::pace::BandwidthBudget;
 use forwarder::sink::graphite::GraphiteSocketConnector;
+use forwarder::sink::stomp::queue::check_may_send;
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
-    StompSinkSettings, probe_with_empty_watermarks, request_reply,
+    StompSinkSettings, request_reply,
 };
 use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed, SendSeqCounter};
 use forwarder::{
@@ -35,6 +36,8 @@ use crate::links::uplink::{
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a link asks the readers of the named queue for a reply, while nobody reads the private queue.
+const NAMED_QUEUE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends one backlog over dedicated connections.
@@ -172,34 +175,30 @@ impl BacklogSendTask {
         let is_private = acks.start_run(run, &send_seqs).await;
 
         let named_settings = |lane| self.stomp_settings(upstream, lane, Some(send_seqs.clone()));
-        let private_settings = |lane| StompSinkSettings {
-            queue: acks.private_queue.clone(),
-            encoding: if self.link.is_encoding_explicit {
-                self.link.encoding
-            } else {
-                LinkEncoding::Columnar
-            },
-            avoids_empty_messages: false,
-            ..named_settings(lane)
-        };
         let settings = |lane| {
+            let mut settings = named_settings(lane);
             if is_private {
-                private_settings(lane)
-            } else {
-                named_settings(lane)
+                settings.queue.clone_from(&acks.private_queue);
+                settings.avoids_empty_messages = false;
+                if !self.link.is_encoding_explicit {
+                    settings.encoding = LinkEncoding::Columnar;
+                }
             }
+            settings
         };
         let new_uplink = |lane| StompUplink::new(failover.clone(), settings(lane), settings(Lane::Fresh));
         let probe = || async {
             let connection = failover.clone().connect().await.ok()?;
-            Some(probe_with_empty_watermarks(connection, &private_settings(Lane::Fresh)).await)
+            Some(check_may_send(connection, &acks.private_queue, &upstream.send_headers).await)
         };
 
         // A new reader that cannot read the private queue has to learn a run before it can say so.
         let ask_named_queue = async {
             loop {
-                acks.wait_for_silence().await;
-                if let Ok(connection) = failover.clone().connect().await {
+                sleep(NAMED_QUEUE_HEARTBEAT_INTERVAL).await;
+                if acks.acks.is_queue_read(&acks.name) == Some(false)
+                    && let Ok(connection) = failover.clone().connect().await
+                {
                     request_reply(connection, &named_settings(Lane::Fresh), run)
                         .await
                         .ok();

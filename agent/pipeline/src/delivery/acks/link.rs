@@ -4,20 +4,18 @@ use std::convert::Infallible;
 use std::fmt;
 use std::time::Duration;
 
+use forwarder::Epoch;
 use forwarder::endpoints::EndpointHealth;
 use forwarder::pace::CatchUpPacer;
 use forwarder::stomp::UpstreamSessionError;
 use forwarder::wire::SendSeqCounter;
-use forwarder::{Clock, Epoch};
 use spool::{LinkIndex, LinkMode, SpoolHandle};
 use tokio::time::{Instant, sleep};
 use topology::model::Link;
 
 use super::queue_choice::QueueChoice;
 use super::session::{MAX_RECONNECT_DELAY, RefusalBackoff};
-use super::{
-    AckTracker, LinkAckState, READER_SILENCE_TIMEOUT, ReplyQueueDirection, is_within_silence_timeout,
-};
+use super::{AckTracker, LinkAckState, ReplyQueueDirection};
 
 /// The response to a probe of the private queue. `None` if there was no session.
 type ProbeResult = Option<Result<(), UpstreamSessionError>>;
@@ -45,8 +43,6 @@ pub struct EndToEndAckLink {
     pub pacer: CatchUpPacer,
     /// The link's record of its outages.
     pub endpoint_health: EndpointHealth,
-    /// The node's clock.
-    pub clock: Clock,
 }
 
 impl fmt::Debug for EndToEndAckLink {
@@ -118,22 +114,6 @@ impl EndToEndAckLink {
             biased;
             never = self.follow_mode() => match never {},
             () = is_due => {}
-        }
-    }
-
-    /// Completes once no reader of the private queue has replied for a while.
-    pub(crate) async fn wait_for_silence(&self) {
-        loop {
-            sleep(READER_SILENCE_TIMEOUT).await;
-            let is_silent = self.with_state(|state| {
-                let mut readers = state.readers.iter();
-                !readers.any(|(name, &time)| {
-                    is_within_silence_timeout(time) && state.choice.readers[name] != Some(false)
-                })
-            });
-            if is_silent == Some(true) {
-                return;
-            }
         }
     }
 

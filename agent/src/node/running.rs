@@ -237,13 +237,10 @@ impl RunningNode {
             .watermarks
             .reconfigure(Arc::clone(&setup.watermark_plan));
         context.peers.set_verified_logins(&setup.mesh.verified_logins);
-        context.delivery.acks.reconfigure(&setup.mesh);
-        let acknowledged_queues: Vec<_> = setup.acknowledged_queues().collect();
-        context
-            .delivery
-            .acks
-            .private_queues
-            .retain(&acknowledged_queues)
+        let acks = &context.delivery.acks;
+        acks.reconfigure(&setup.mesh);
+        acks.private_queues
+            .retain(&Vec::from_iter(setup.acknowledged_queues()))
             .await;
         context.spool.set_draining(is_draining);
         context.intake.aggregator().lock().set_draining(is_draining);

@@ -316,6 +316,12 @@ impl StompClientConnection {
         expect_session_frame(frame).map_err(|error| self.attribute_to_network(error))
     }
 
+    /// As [`Self::next_frame`], but fails if the response to a request takes longer than `limit`.
+    pub async fn response(&mut self, limit: Duration) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
+        let response = timeout(limit, self.next_frame()).await;
+        response.map_err(|_| UpstreamSessionError::Timeout(limit))?
+    }
+
     /// As [`Self::next_frame`], but returns `None` once at most `max_queued_bytes` are queued. Cancel-safe.
     pub async fn wait_for_flush_or_frame(
         &mut self,

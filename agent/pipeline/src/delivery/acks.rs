@@ -359,7 +359,7 @@ impl AckTracker {
     /// The runs of a named queue are public, so `reply` needs no authentication for this.
     fn record_named_queue_acks(&self, reply: &AckReply) {
         for link in self.state.lock().links.values_mut() {
-            link.named_acks.record(&reply.messages.done);
+            link.named_acks.record(&reply.done);
         }
     }
 
@@ -416,10 +416,9 @@ impl LinkAckState {
     fn on_reply(&mut self, reply: &AckReply, now: Instant) {
         let Some(run) = self.run else { return };
 
-        let messages = &reply.messages;
-        let latest_arrivals = messages.arrived.each_ref().map(|lane| lane.highest(run));
+        let latest_arrivals = reply.arrived.each_ref().map(|lane| lane.highest(run));
         let has_arrival = latest_arrivals.iter().any(Option::is_some);
-        let has_acknowledgement = messages.done.highest(run).is_some();
+        let has_acknowledgement = reply.done.highest(run).is_some();
 
         match self.readers.get_mut(&reply.reader) {
             Some(replied_at) => *replied_at = Some(now),
@@ -451,9 +450,9 @@ impl LinkAckState {
             self.established_at.get_or_insert(now);
         }
 
-        self.is_reader_busy = messages.pending.highest(run).is_some();
+        self.is_reader_busy = reply.pending.highest(run).is_some();
         let progress = ReaderAckProgress {
-            acked_ranges: messages.done.ranges(run),
+            acked_ranges: reply.done.ranges(run),
             latest_arrivals,
             is_busy: self.is_reader_busy,
         };

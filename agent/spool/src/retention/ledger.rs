@@ -11,7 +11,6 @@ use std::time::Duration;
 use forwarder::sink::stomp::HEARTBEAT_CHECK_INTERVAL;
 use forwarder::wire::{EndToEndAckRequest, SendSeq};
 use forwarder::{Epoch, Lane, WallTime};
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::mode::LinkMode;
@@ -32,8 +31,7 @@ const MAX_LOADED_MESSAGES: usize = if cfg!(test) { 64 } else { 32 * 1024 };
 const LOAD_THRESHOLD: usize = MAX_LOADED_MESSAGES / 4 * 3;
 
 /// The readers' report on an agent's messages. Reports are idempotent, and can be merged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReaderAckReport {
     /// The messages that are in a database or in a reader's spool.
     pub done: SeqRangeSet,
@@ -51,23 +49,13 @@ impl ReaderAckReport {
         let sets = [&mut self.done, &mut self.pending]
             .into_iter()
             .chain(&mut self.arrived);
-        for (set, other_set) in sets.zip(other.all_sets()) {
+        let other_sets = [&other.done, &other.pending].into_iter().chain(&other.arrived);
+        for (set, other_set) in sets.zip(other_sets) {
             if set.range_count() >= Self::MAX_RANGES {
                 return;
             }
             *set = set.union(other_set);
         }
-    }
-
-    /// The runs that the report mentions.
-    pub fn runs(&self) -> impl Iterator<Item = Epoch> {
-        self.all_sets()
-            .flat_map(SeqRangeSet::epochs)
-            .filter_map(|(run, _)| Epoch::parse(run))
-    }
-
-    fn all_sets(&self) -> impl Iterator<Item = &SeqRangeSet> {
-        [&self.done, &self.pending].into_iter().chain(&self.arrived)
     }
 }
 

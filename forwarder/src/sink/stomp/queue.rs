@@ -65,14 +65,14 @@ pub async fn check_queue_exists(
     let headers = [("x-stream-offset", "next"), ("prefetch-count", "1"), ("receipt", "found")];
     connection.subscribe(destination, "found", headers.into_iter());
 
-    match wait_for_response(&mut connection).await {
+    match connection.response(QUEUE_LOOKUP_TIMEOUT).await {
         Err(UpstreamSessionError::ErrorFrame(text)) if error_text::is_queue_not_found(&text) => {
             Ok(QueueExistence::Missing)
         }
         Err(error) if error.classify().kind == LinkErrorKind::Broker(BrokerErrorKind::AccessRefused) => {
             Ok(QueueExistence::Forbidden)
         }
-        Ok(()) | Err(UpstreamSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
+        Ok(_) | Err(UpstreamSessionError::ErrorFrame(_)) => Ok(QueueExistence::Exists),
         Err(error) => Err(error),
     }
 }
@@ -87,7 +87,7 @@ pub async fn check_may_send(
     let probe_headers = [(wire::WATERMARK_HEADER, watermark.as_str()), ("receipt", "sent"), ANYCAST_HEADER];
     connection.queue_send_frame(destination, borrow_headers(headers).chain(probe_headers), &Bytes::new());
 
-    wait_for_response(&mut connection).await?;
+    connection.response(QUEUE_LOOKUP_TIMEOUT).await?;
     connection.close(CLOSE_TIMEOUT).await
 }
 
@@ -106,17 +106,10 @@ pub async fn check_may_read(
     ];
     connection.subscribe(destination, "found", borrow_headers(headers).chain(probe_headers));
 
-    match wait_for_response(&mut connection).await {
-        Ok(()) => connection.close(CLOSE_TIMEOUT).await,
+    match connection.response(QUEUE_LOOKUP_TIMEOUT).await {
+        Ok(_) => connection.close(CLOSE_TIMEOUT).await,
         Err(UpstreamSessionError::ErrorFrame(text)) if error_text::is_stream_offset_rejected(&text) => Ok(()),
         Err(error) => Err(error),
-    }
-}
-
-async fn wait_for_response(connection: &mut StompClientConnection) -> Result<(), UpstreamSessionError> {
-    match timeout(QUEUE_LOOKUP_TIMEOUT, connection.next_frame()).await {
-        Ok(response) => response.map(drop),
-        Err(_) => Err(UpstreamSessionError::Timeout(QUEUE_LOOKUP_TIMEOUT)),
     }
 }
 

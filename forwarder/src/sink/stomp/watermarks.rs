@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use topology::model::self_metric_prefix;
 
 use super::{
@@ -137,11 +137,7 @@ pub async fn probe_with_empty_watermarks(
             headers: vec![("receipt", number.to_string())],
         };
         queue_watermark(&mut connection, settings, &watermark, &options);
-
-        let Ok(receipt) = timeout(PROBE_RECEIPT_TIMEOUT, connection.next_frame()).await else {
-            return Err(UpstreamSessionError::Timeout(PROBE_RECEIPT_TIMEOUT));
-        };
-        receipt?;
+        connection.response(PROBE_RECEIPT_TIMEOUT).await?;
     }
     connection.close(CLOSE_TIMEOUT).await
 }

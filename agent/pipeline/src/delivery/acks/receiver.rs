@@ -69,7 +69,7 @@ impl AckReplyHandler {
         sessions: &mut AckSessionConnector<'_, impl Connect>,
     ) -> Result<(), UpstreamSessionError> {
         reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
-        let mut incoming = reply::wait_for_broker_response(connection).await?;
+        let mut incoming = connection.response(reply::RESPONSE_TIMEOUT).await?;
         sessions.reset_failures();
 
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());
@@ -107,7 +107,7 @@ impl AckReplyHandler {
         for (backlog, lines) in self.acks.count_new_rejections(reply) {
             self.replays.on_lines_rejected(&backlog, lines);
         }
-        self.spool.submit_reader_ack_report(&reply.messages);
+        self.spool.submit_reader_ack_report(&reply.report());
         self.acks.on_reply(reply);
         for request in &reply.replays {
             self.replays.on_request(request, self.clock.now());

@@ -14,7 +14,7 @@ use forwarder::pace::CatchUpPacer;
 use forwarder::wire::{BrokerMessageEnvelope, MAX_SEND_SEQ, SendSeq};
 use forwarder::{Clock, Epoch};
 use parking_lot::Mutex;
-use spool::{ReadConsistency, ReaderAckReport, SeqRangeSet, Spool, SpoolHandle};
+use spool::{ReadConsistency, SeqRangeSet, Spool, SpoolHandle};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use topology::model::reply_queue_name;
@@ -147,18 +147,14 @@ impl PendingEndToEndAckReply {
         self.last_reply_at = now;
         self.next_reply_at = now + interval;
 
-        let messages = ReaderAckReport {
+        let mut reply = AckReply {
+            reader: reader.to_owned(),
+            wants_watermark: now >= self.last_watermark_at + WATERMARK_TIMEOUT,
+            reads_columnar: true,
+            rejected_lines: self.rejected_lines,
             done: std::mem::take(&mut self.processed_seqs).into_iter().collect(),
             pending: in_progress,
             arrived: self.latest_arrivals.each_mut().map(take_send_seqs),
-        };
-        let wants_watermark = now >= self.last_watermark_at + WATERMARK_TIMEOUT;
-        let mut reply = AckReply {
-            reader: reader.to_owned(),
-            wants_watermark,
-            reads_columnar: true,
-            rejected_lines: self.rejected_lines,
-            messages,
             ..AckReply::default()
         };
 
@@ -303,13 +299,11 @@ impl AckReplier {
         let mut replies = Vec::new();
         for (sender, AckReplyDraft { mut reply, repeat_from }) in drafts {
             let queue = reply_queue_name(&plan.mesh, &sender);
-            let is_reading = *self.reads_private_queue.lock();
-            reply.private_queues = Some(
-                is_reading
-                    .map(|reads| (self.private_queue.clone(), reads))
-                    .into_iter()
-                    .collect(),
-            );
+            let offer = self
+                .reads_private_queue
+                .lock()
+                .map(|reads| (self.private_queue.clone(), reads));
+            reply.private_queues = Some(BTreeMap::from_iter(offer));
             reply.sent_ms = Some(clock.now());
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.pace = self.pacer.as_ref().and_then(ReaderPace::from_pacer);
@@ -330,7 +324,7 @@ impl AckReplier {
                         spool.processed_send_seqs(&sender, &repeat_from, MAX_REPEATED_RANGES)
                     });
                 if let Ok(Ok(processed_seqs)) = timeout_at(lookup_deadline, lookup).await {
-                    add_repeated_acks(&mut reply.messages, &processed_seqs);
+                    add_repeated_acks(&mut reply, &processed_seqs);
                 }
             }
 
@@ -357,8 +351,8 @@ fn take_send_seqs(seqs_by_run: &mut BTreeMap<Epoch, u64>) -> SeqRangeSet {
 }
 
 /// Adds the `processed_seqs` from the spool's records to a reply.
-fn add_repeated_acks(messages: &mut ReaderAckReport, processed_seqs: &SeqRangeSet) {
-    messages.done = messages.done.union(processed_seqs);
+fn add_repeated_acks(reply: &mut AckReply, processed_seqs: &SeqRangeSet) {
+    reply.done = reply.done.union(processed_seqs);
 
     // The lookup returns at most `MAX_REPEATED_RANGES` ranges per run, so a full list may omit processed messages. The
     // agent resends overtaken messages that are neither done nor pending, so report the rest as pending.
@@ -368,7 +362,7 @@ fn add_repeated_acks(messages: &mut ReaderAckReport, processed_seqs: &SeqRangeSe
     {
         if let Some(&(first, _)) = processed_seqs.ranges(run).get(MAX_REPEATED_RANGES - 1) {
             let remainder = SeqRangeSet::from_ranges(run, vec![(first, MAX_SEND_SEQ)]);
-            messages.pending = messages.pending.union(&remainder);
+            reply.pending = reply.pending.union(&remainder);
         }
     }
 }

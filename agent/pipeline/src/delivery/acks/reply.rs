@@ -5,12 +5,11 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
-use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
+use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
 use forwarder::{Epoch, WallTime};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use spool::{ReaderAckReport, SeqRangeSet};
-use tokio::time::timeout;
 
 use super::reader_pace::ReaderPace;
 use crate::delivery::replay::message::{ReplayRequest, is_zero};
@@ -39,7 +38,7 @@ const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [
 
 /// A message from a reader to an agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "FlatAckReply")]
+#[serde(default)]
 pub struct AckReply {
     pub(super) reader: String,
     /// The send time, on the reader's clock.
@@ -56,7 +55,7 @@ pub struct AckReply {
     /// The agent's lines that the reader has rejected since it started.
     #[serde(skip_serializing_if = "is_zero")]
     pub(super) rejected_lines: u64,
-    /// The agent's latest runs, if `messages` names none. They show that the reply is from a reader.
+    /// The agent's latest runs, if no other key names one. They show that the reply is from a reader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) runs: Vec<String>,
     /// Present if the reader acknowledges metrics that are only in its own spool.
@@ -67,49 +66,10 @@ pub struct AckReply {
     /// Present if the reader knows how fast Graphite can store a backlog, and acknowledges it no faster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pace: Option<ReaderPace>,
-    #[serde(flatten)]
-    pub(super) messages: ReaderAckReport,
-}
-
-/// The keys of an [`AckReply`]. To read a flattened field, serde would buffer the JSON at 60 times its size.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct FlatAckReply {
-    reader: String,
-    sent_ms: Option<WallTime>,
-    wants_watermark: bool,
-    reads_columnar: bool,
-    private_queues: Option<BTreeMap<String, bool>>,
-    rejected_lines: u64,
-    runs: Vec<String>,
-    spool: Option<ReaderSpoolWatermark>,
-    replays: Vec<ReplayRequest>,
-    pace: Option<ReaderPace>,
-    done: SeqRangeSet,
-    pending: SeqRangeSet,
-    arrived: [SeqRangeSet; 2],
-}
-
-impl From<FlatAckReply> for AckReply {
-    fn from(flat: FlatAckReply) -> Self {
-        Self {
-            reader: flat.reader,
-            sent_ms: flat.sent_ms,
-            wants_watermark: flat.wants_watermark,
-            reads_columnar: flat.reads_columnar,
-            private_queues: flat.private_queues,
-            rejected_lines: flat.rejected_lines,
-            runs: flat.runs,
-            spool: flat.spool,
-            replays: flat.replays,
-            pace: flat.pace,
-            messages: ReaderAckReport {
-                done: flat.done,
-                pending: flat.pending,
-                arrived: flat.arrived,
-            },
-        }
-    }
+    // The fields of a `ReaderAckReport`. To read it flattened, serde would buffer the JSON at 60 times its size.
+    pub(super) done: SeqRangeSet,
+    pub(super) pending: SeqRangeSet,
+    pub(super) arrived: [SeqRangeSet; 2],
 }
 
 impl AckReply {
@@ -124,11 +84,17 @@ impl AckReply {
         serde_json::from_slice(&json).ok()
     }
 
+    /// What the reply says about the agent's messages.
+    pub(super) fn report(&self) -> ReaderAckReport {
+        let Self { done, pending, arrived, .. } = self.clone();
+        ReaderAckReport { done, pending, arrived }
+    }
+
     /// All runs that the reply names.
     pub(super) fn runs(&self) -> impl Iterator<Item = Epoch> {
-        self.messages
-            .runs()
-            .chain(self.runs.iter().filter_map(|run| Epoch::parse(run)))
+        let sets = [&self.done, &self.pending].into_iter().chain(&self.arrived);
+        let runs = sets.flat_map(SeqRangeSet::epochs).map(|(run, _)| run);
+        runs.chain(&self.runs).filter_map(|run| Epoch::parse(run))
     }
 
     /// Whether the reader reads `private_queue`. `None` if the reply does not say.
@@ -144,7 +110,7 @@ impl AckReply {
         self.runs().next().is_some()
     }
 
-    /// Queues the reply for `queue`. With `wants_receipt`, call `wait_for_broker_response` next.
+    /// Queues the reply for `queue`. With `wants_receipt`, the broker responds.
     pub fn send(
         &self,
         connection: &mut StompClientConnection,
@@ -178,8 +144,9 @@ impl AckReply {
     }
 }
 
-/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies. Call
-/// `wait_for_broker_response` next.
+/// Subscribes to the reply `queue`. Of the link's `send_headers`, only the queue type applies.
+///
+/// Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
 pub fn subscribe_to_replies(
     connection: &mut StompClientConnection,
     queue: &str,
@@ -190,16 +157,6 @@ pub fn subscribe_to_replies(
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .filter(|header| *header == ("x-queue-type", "quorum"));
     connection.subscribe(queue, "acks", queue_type.chain(SUBSCRIBE_HEADERS));
-}
-
-/// Waits for the broker's next frame. Only the first response counts, because RabbitMQ follows an ERROR with a RECEIPT.
-pub(crate) async fn wait_for_broker_response(
-    connection: &mut StompClientConnection,
-) -> Result<ReceiptOrMessageFrame, UpstreamSessionError> {
-    match timeout(RESPONSE_TIMEOUT, connection.next_frame()).await {
-        Ok(result) => result,
-        Err(_timed_out) => Err(UpstreamSessionError::Timeout(RESPONSE_TIMEOUT)),
-    }
 }
 
 /// The fix for the `error` with which a broker rejects the use of a reply queue.

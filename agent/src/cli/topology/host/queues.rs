@@ -10,14 +10,13 @@ use ::topology::model::{
     AgentOrConsumer, BacklogId, Mesh, NodeSettingsRef, StompUpstream, Upstream, private_queue_name,
     reply_queue_name,
 };
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use forwarder::Clock;
 use forwarder::connect::CONNECT_TIMEOUT;
 use forwarder::sink::stomp::queue::{check_may_read, check_may_send};
 use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
 use pipeline::delivery::ReplyQueueDirection::{self, Receive, Send};
 use pipeline::delivery::{AckReply, private_queue_remedy, reply_queue_remedy, subscribe_to_replies};
-use tokio::time::timeout;
 
 use super::{CheckKind, PreflightCheck};
 
@@ -119,23 +118,18 @@ async fn check_reply_queue(
     }
 
     let is_rabbitmq = connection.connected_frame().may_be_rabbitmq();
-    match timeout(REPLY_RECEIPT_TIMEOUT, connection.next_frame()).await {
-        Ok(Err(UpstreamSessionError::ErrorFrame(error))) if may_fall_back => {
-            return Ok(format!(
-                "denied, so the broker's receipt will count as delivery. {}",
-                reply_queue_remedy(&error)
-            ));
+    match connection.response(REPLY_RECEIPT_TIMEOUT).await {
+        Err(UpstreamSessionError::ErrorFrame(error)) => {
+            let remedy = reply_queue_remedy(&error);
+            ensure!(may_fall_back, "{error}. {remedy}");
+            return Ok(format!("denied, so the broker's receipt will count as delivery. {remedy}"));
         }
-        Ok(Err(UpstreamSessionError::ErrorFrame(error))) => {
-            bail!("{error}. {}", reply_queue_remedy(&error))
-        }
-        Ok(response) => response?,
         // RabbitMQ 4.4 sends no receipt for a queue that does not exist, but it does report a missing permission.
-        Err(_) if is_rabbitmq && direction == Send => {
+        Err(UpstreamSessionError::Timeout(_)) if is_rabbitmq && direction == Send => {
             return Ok("not rejected, but not confirmed either; the queue exists once its agent has started"
                 .to_owned());
         }
-        Err(_) => bail!(UpstreamSessionError::Timeout(REPLY_RECEIPT_TIMEOUT)),
+        response => response?,
     };
 
     connection.close(CONNECT_TIMEOUT).await.ok();

@@ -161,11 +161,7 @@ impl AckReplier {
     ) -> Result<(), UpstreamSessionError> {
         for _ in 0..PROBE_MESSAGES {
             self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
-            let Ok(receipt) = tokio::time::timeout(reply::RESPONSE_TIMEOUT, connection.next_frame()).await
-            else {
-                return Err(UpstreamSessionError::Timeout(reply::RESPONSE_TIMEOUT));
-            };
-            receipt?;
+            connection.response(reply::RESPONSE_TIMEOUT).await?;
         }
 
         drop(connection.close(CLOSE_TIMEOUT).await);

@@ -100,6 +100,11 @@ impl SeqRangeSet {
         self.ranges(epoch).last().map(|&(_, last)| last)
     }
 
+    /// Like [`Self::highest`] for send sequence numbers. 0 stands for a heartbeat on another queue, and is ignored.
+    pub fn highest_message(&self, run: Epoch) -> Option<u64> {
+        self.highest(run).filter(|&number| number > 0)
+    }
+
     /// The length of each range in all epochs.
     pub fn range_lengths(&self) -> impl Iterator<Item = u64> {
         self.0

@@ -272,7 +272,8 @@ mod tests {
             (0, connection_closed(), 1, true),
             (0, TIMEOUT_ERROR, 1, true),
             (1, TIMEOUT_ERROR, 1, true),
-            (1, TIMEOUT_ERROR, 0, false),
+            // A link with a closed window has only a heartbeat in flight.
+            (1, TIMEOUT_ERROR, 0, true),
             (1, connection_closed(), 1, false),
             (0, connection_closed(), 0, false),
         ] {

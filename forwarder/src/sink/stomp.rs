@@ -27,7 +27,9 @@ use crate::wire::{
 };
 use coalescing::CoalescingSend;
 use declarations::QueueRedeclarer;
-pub use watermarks::{HEARTBEAT_CHECK_INTERVAL, PROBE_MESSAGES, probe_with_empty_watermarks, request_reply};
+pub use watermarks::{
+    HEARTBEAT_CHECK_INTERVAL, PROBE_MESSAGES, probe_with_empty_watermarks, send_side_heartbeats,
+};
 use watermarks::{PROBE_RECEIPT, WatermarkTrigger};
 pub use window::StompSendWindow;
 

@@ -416,7 +416,7 @@ impl LinkAckState {
     fn on_reply(&mut self, reply: &AckReply, now: Instant) {
         let Some(run) = self.run else { return };
 
-        let latest_arrivals = reply.arrived.each_ref().map(|lane| lane.highest(run));
+        let latest_arrivals = reply.arrived.each_ref().map(|lane| lane.highest_message(run));
         let has_arrival = latest_arrivals.iter().any(Option::is_some);
         let has_acknowledgement = reply.done.highest(run).is_some();
 

@@ -12,7 +12,7 @@ use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::queue::check_may_send;
 use forwarder::sink::stomp::{
     DEFAULT_RECEIPT_TIMEOUT, DEFAULT_WINDOW_BYTES, EndToEndAckRequester, StompSendWindow, StompSink,
-    StompSinkSettings, request_reply,
+    StompSinkSettings, send_side_heartbeats,
 };
 use forwarder::wire::{OutgoingWatermarkFeed, OwnStatusFeed, SendSeqCounter};
 use forwarder::{
@@ -36,8 +36,8 @@ use crate::links::uplink::{
 
 /// The retry interval for sending watermarks to an agent in a failover list.
 const WATERMARK_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a link asks the readers of the named queue for a reply, while nobody reads the private queue.
-const NAMED_QUEUE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval between the heartbeats for the readers that do not read the private queue.
+const SIDE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends one backlog over dedicated connections.
@@ -192,16 +192,18 @@ impl BacklogSendTask {
             Some(check_may_send(connection, &acks.private_queue, &upstream.send_headers).await)
         };
 
-        // A new reader that cannot read the private queue has to learn a run before it can say so.
-        let ask_named_queue = async {
+        // Only the named queue reaches every reader. One that is silent may be new, and needs a run for its replies.
+        let serve_named_queue = async {
             loop {
-                sleep(NAMED_QUEUE_HEARTBEAT_INTERVAL).await;
-                if acks.acks.is_queue_read(&acks.name) == Some(false)
+                sleep(SIDE_HEARTBEAT_INTERVAL).await;
+                if let Some((copies, needs_watermarks)) = acks.due_side_heartbeats()
                     && let Ok(connection) = failover.clone().connect().await
                 {
-                    request_reply(connection, &named_settings(Lane::Fresh), run)
-                        .await
-                        .ok();
+                    let mut settings = named_settings(Lane::Fresh);
+                    if !needs_watermarks {
+                        settings.watermarks = OutgoingWatermarkFeed::default();
+                    }
+                    send_side_heartbeats(connection, &settings, run, copies).await.ok();
                 }
             }
         };
@@ -212,7 +214,7 @@ impl BacklogSendTask {
             biased;
             result = &mut sending => return result.map(|()| false),
             () = acks.wait_for_move(is_private, probe) => stop_run.cancel(),
-            () = ask_named_queue, if is_private => {}
+            () = serve_named_queue, if is_private => {}
         }
 
         // The outstanding receipts still belong to the old queue.

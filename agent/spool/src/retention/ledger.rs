@@ -236,7 +236,7 @@ impl UnackedLedger {
         current_run: Option<Epoch>,
         now: Instant,
     ) {
-        let has_current_run_arrived = current_run.is_some_and(|run| arrivals.highest(run).is_some());
+        let has_current_run_arrived = current_run.is_some_and(|run| arrivals.highest_message(run).is_some());
 
         // While nothing arrives, the readers may simply be down, which is no evidence of a loss. Cap the elapsed time,
         // so that the first arrival after an outage does not use up the whole grace period.
@@ -253,7 +253,7 @@ impl UnackedLedger {
             let is_superseded = has_current_run_arrived && Some(run) != current_run;
             let overtaken_below = if is_superseded {
                 u64::MAX
-            } else if let Some(latest_arrival) = arrivals.highest(run) {
+            } else if let Some(latest_arrival) = arrivals.highest_message(run) {
                 latest_arrival
             } else {
                 continue;

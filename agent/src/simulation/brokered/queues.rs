@@ -221,6 +221,28 @@ fn new_consumers_that_do_not_read_the_private_queue_move_the_links_back() {
 }
 
 #[test]
+fn a_consumer_without_the_private_queue_still_gets_its_watermarks_and_replays() {
+    for is_new in [false, true] {
+        simulate(DeploymentSettings { can_query_competitors: false, ..default_settings() }, async |mesh| {
+            mesh.stop_node("c1").await;
+            if is_new {
+                mesh.wipe_node("c1");
+            }
+            mesh.broker().forbid_private_queue("c1");
+            mesh.start_nodes().await;
+            mesh.run_for_seconds(120).await;
+            assert_eq!(mesh.private_link_count(), 2);
+            mesh.wait_for_watermarks(60).await;
+
+            kill_graphite(mesh).await;
+            assert!(mesh.wait_for_replays(180).await, "{:?}", mesh.restarts());
+            assert_eq!(mesh.lost_in_graphite(), 0);
+            mesh.drain_and_verify(60).await;
+        });
+    }
+}
+
+#[test]
 fn a_site_that_has_moved_back_still_replays_what_it_holds() {
     simulate(default_settings(), async |mesh| {
         mesh.checks_watermarks = false;

@@ -54,13 +54,7 @@ impl StompSink {
             return;
         }
 
-        let mut watermarks: Vec<_> = settings
-            .watermarks
-            .latest()
-            .iter()
-            .map(|watermark| wire::encode_watermark_header(watermark))
-            .collect();
-
+        let watermarks = encode_latest_watermarks(settings);
         let mut envelopes = Vec::new();
         if let Some(acks) = &settings.acks
             && let Some(send_seqs) = &settings.send_seqs
@@ -78,11 +72,6 @@ impl StompSink {
                     lane,
                     headers: heartbeat.heartbeat_headers(&settings.mesh),
                 });
-            }
-
-            // Heartbeats are needed even while the watermark is unknown.
-            if watermarks.is_empty() {
-                watermarks.push(wire::encode_watermark_header(b"{}"));
             }
         } else {
             envelopes.push(WatermarkSendOptions { lane: Lane::Backlog, headers: Vec::new() });
@@ -142,11 +131,12 @@ pub async fn probe_with_empty_watermarks(
     connection.close(CLOSE_TIMEOUT).await
 }
 
-/// Sends one heartbeat of `run` that asks for a reply, and that comes after no other message.
-pub async fn request_reply(
+/// Sends `copies` of a heartbeat of `run` to a queue that the run does not use. Their number is 0, which overtakes nothing.
+pub async fn send_side_heartbeats(
     mut connection: StompClientConnection,
     settings: &StompSinkSettings,
     run: Epoch,
+    copies: usize,
 ) -> Result<(), UpstreamSessionError> {
     let heartbeat = BrokerMessageEnvelope {
         sender: &settings.node,
@@ -155,12 +145,28 @@ pub async fn request_reply(
         is_heartbeat: true,
         ack_request: Some(EndToEndAckRequest::default()),
     };
-    let options = WatermarkSendOptions {
-        lane: Lane::Fresh,
-        headers: heartbeat.heartbeat_headers(&settings.mesh),
-    };
-    queue_watermark(&mut connection, settings, &wire::encode_watermark_header(b"{}"), &options);
+    let mut headers = heartbeat.heartbeat_headers(&settings.mesh);
+    headers.extend(settings.sender_status.latest().into_headers());
+    let options = WatermarkSendOptions { lane: Lane::Fresh, headers };
+
+    for watermark in encode_latest_watermarks(settings) {
+        for _ in 0..copies {
+            queue_watermark(&mut connection, settings, &watermark, &options);
+        }
+    }
     connection.close(CLOSE_TIMEOUT).await
+}
+
+/// The headers of the latest watermarks. Heartbeats are needed even while the watermark is unknown.
+fn encode_latest_watermarks(settings: &StompSinkSettings) -> Vec<String> {
+    let watermarks = settings.watermarks.latest();
+    if watermarks.is_empty() && settings.acks.is_some() {
+        return vec![wire::encode_watermark_header(b"{}")];
+    }
+    watermarks
+        .iter()
+        .map(|json| wire::encode_watermark_header(json))
+        .collect()
 }
 
 fn queue_watermark(

@@ -15,7 +15,7 @@ use topology::model::Link;
 
 use super::queue_choice::QueueChoice;
 use super::session::{MAX_RECONNECT_DELAY, RefusalBackoff};
-use super::{AckTracker, LinkAckState, ReplyQueueDirection};
+use super::{AckTracker, LinkAckState, ReplyQueueDirection, is_within_silence_timeout};
 
 /// The response to a probe of the private queue. `None` if there was no session.
 type ProbeResult = Option<Result<(), UpstreamSessionError>>;
@@ -115,6 +115,20 @@ impl EndToEndAckLink {
             never = self.follow_mode() => match never {},
             () = is_due => {}
         }
+    }
+
+    /// Unless all readers read the private queue, returns how many heartbeats on the named queue reach all of them, and
+    /// whether a running reader depends on them for its watermarks.
+    pub(crate) fn due_side_heartbeats(&self) -> Option<(usize, bool)> {
+        self.with_state(|state| {
+            let running = state
+                .readers
+                .iter()
+                .filter(|&(_, &time)| is_within_silence_timeout(time));
+            let offers: Vec<_> = running.map(|(name, _)| state.choice.readers[name]).collect();
+            let is_due = offers != vec![Some(true); state.readers.len()];
+            is_due.then(|| (offers.len() + 1, offers.contains(&Some(false))))
+        })?
     }
 
     /// Waits until a reader offers the private queue, and the broker accepts messages for it.

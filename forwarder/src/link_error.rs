@@ -89,13 +89,6 @@ pub enum BrokerErrorKind {
     VhostUnavailable,
 }
 
-impl LinkErrorKind {
-    /// Whether a broker does not let the user send to a queue, or read it.
-    pub fn is_missing_permission(self) -> bool {
-        matches!(self, Self::Broker(BrokerErrorKind::AccessRefused | BrokerErrorKind::NoPermission))
-    }
-}
-
 impl LinkErrorCause {
     /// Whether no server has noticed the connection attempt.
     pub(crate) fn is_unanswered(&self) -> bool {

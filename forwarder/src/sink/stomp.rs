@@ -15,7 +15,8 @@ use topology::model;
 
 use crate::batch::{Batch, Lane, Lease, MAX_BATCH_RAW_BYTES, MAX_COLUMNAR_RAW_BYTES, Receipt};
 use crate::connect::SendProgressCallback;
-use crate::link_error::ClassifyLinkError as _;
+use crate::link_error::BrokerErrorKind::{AccessRefused, NoPermission};
+use crate::link_error::{ClassifyLinkError as _, LinkErrorKind};
 use crate::pace::BandwidthBudget;
 use crate::sink::{Sink, SinkError, SinkEvent};
 use crate::stomp::{
@@ -458,7 +459,7 @@ impl StompSink {
         }
         if let Some(acks) = &self.settings.acks
             && let UpstreamSessionError::ErrorFrame(text) = &error
-            && error.classify().kind.is_missing_permission()
+            && let LinkErrorKind::Broker(AccessRefused | NoPermission) = error.classify().kind
         {
             acks.on_missing_permission(text);
         }

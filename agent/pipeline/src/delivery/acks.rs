@@ -278,13 +278,11 @@ impl AckTracker {
             if link.window.has_blocked_recently(Instant::now()) || link.is_about_to_move() {
                 view.paced_links.push(name.clone());
             }
+            let unheard_readers = link.readers.iter().filter(|(_, replied_at)| replied_at.is_none());
+            view.unheard_readers
+                .extend(unheard_readers.map(|(reader, _)| reader.clone()));
             view.silent_readers
                 .insert(name.clone(), link.silent_readers().cloned().collect());
-            for (reader, replied_at) in &link.readers {
-                if replied_at.is_none() {
-                    view.unheard_readers.insert(reader.clone());
-                }
-            }
         }
 
         for ((broker, direction), error) in state.rejections.clone() {
@@ -311,11 +309,8 @@ impl AckTracker {
 
     /// Records that `broker` has confirmed no reply `since` then. An earlier start is kept.
     fn mark_blocking(&self, broker: &str, since: Instant) {
-        self.state
-            .lock()
-            .blocked_since
-            .entry(broker.to_owned())
-            .or_insert(since);
+        let blocked_since = &mut self.state.lock().blocked_since;
+        blocked_since.entry(broker.to_owned()).or_insert(since);
     }
 
     fn clear_blocking(&self, broker: &str) {
@@ -473,10 +468,6 @@ impl LinkAckState {
             .iter()
             .filter(|(_, replied_at)| !is_within_silence_timeout(**replied_at))
             .map(|(name, _)| name)
-    }
-
-    fn has_silent_reader(&self) -> bool {
-        self.silent_readers().next().is_some()
     }
 
     /// The heartbeats to send while the `unacked_lanes` have messages at the broker.

@@ -77,15 +77,11 @@ impl EndToEndAckRequester for LaneAckRequester {
     }
 
     fn take_due_heartbeat_lanes(&self, has_new_watermark: bool) -> Vec<Lane> {
-        let has_silent_reader = self
-            .link
-            .with_state(|state| state.has_silent_reader())
-            .unwrap_or(true);
-        self.link
-            .spool
-            .set_silent_reader(self.link.link_index, has_silent_reader);
+        let EndToEndAckLink { spool, link_index, .. } = &self.link;
+        let has_silent_reader = self.link.with_state(|state| state.silent_readers().next().is_some());
+        spool.set_silent_reader(*link_index, has_silent_reader.unwrap_or(true));
 
-        let unacked_lanes = self.link.spool.unacked_summary(self.link.link_index).lanes;
+        let unacked_lanes = spool.unacked_summary(*link_index).lanes;
         self.link
             .with_state(|state| state.take_due_heartbeats(has_new_watermark, unacked_lanes))
             .unwrap_or_default()

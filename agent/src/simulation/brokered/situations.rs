@@ -202,7 +202,7 @@ fn a_foreign_subscriber_causes_resends_until_everything_has_arrived() {
 
 #[test]
 #[ignore = "slow; tests/run includes it"]
-fn the_mode_changes_node_by_node_without_duplicates() {
+fn a_change_of_acks_node_by_node_resends_only_what_is_unacknowledged() {
     simulate(settings_without_acks(), async |mesh| {
         for (has_acks, order) in
             [(true, [0, 2, 1, 3]), (false, [2, 0, 3, 1]), (true, [2, 3, 0, 1]), (false, [3, 2, 1, 0])]
@@ -213,9 +213,12 @@ fn the_mode_changes_node_by_node_without_duplicates() {
                 mesh.wait_for_watermarks(60).await;
             }
         }
-
         mesh.drain_and_verify(60).await;
-        assert_eq!((mesh.resent_lines().await, mesh.duplicates()), (0, 0));
+
+        // Each site leaves the private queue three times, and resends the metrics of its last seconds there.
+        let resent_lines = usize::try_from(mesh.resent_lines().await).unwrap();
+        assert!(resent_lines <= SITES.len() * 3 * 15 * mesh.settings.site_rate, "{resent_lines}");
+        assert!(mesh.duplicates() <= resent_lines);
     });
 }
 

@@ -68,8 +68,12 @@ fn a_reported_overflow_is_replayed() {
     // Fresh metrics are never delayed.
     mesh.send_and_wait_for_acks(25_000);
 
+    // A full cache may also drop carbon's own report, which then becomes the cause of a later replay.
+    poll_until(WAIT_TIMEOUT, "a replay because of the overflow", || {
+        let restarts = mesh.consumers[0].status()["database_restarts"].to_string();
+        ok_if(restarts.contains("cache_overflow"), restarts)
+    });
     wait_for_restart_state(&mesh.consumers[0], "replayed");
-    assert_eq!(mesh.consumers[0].status()["database_restarts"][0]["cause"], "cache_overflow");
     wait_until_written(&[&carbon], &mesh.points, 0..mesh.sent_count);
     poll_until(WAIT_TIMEOUT, "the end of the warning", || {
         let problems = mesh.consumers[0].status()["problems"].to_string();

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::clients::load::send_plaintext;
-use tests::deployment::node::wait_for_empty_backlog;
 use tests::deployment::{Deployment, prometheus_output};
 use tests::packetboat::PacketboatProcess;
 use tests::points::TestPoints;
@@ -14,36 +13,43 @@ use tests::servers::broker::{BrokerKind, BrokerServer, unique_queue};
 use tests::servers::remote_write::{self, DatabaseServer};
 use tests::short_or_full;
 use tests::wait::{ok_if, poll_until};
+use topology::model::private_queue_name;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Metrics per step. They fill many batches, so that both consumers get some.
 const METRICS_PER_STEP: usize = 20_000;
 const NAMES: usize = 500;
+const NAMED_QUEUE_ONLY: &[&str] = &["acks: broker"];
 
 #[test]
 fn metrics_arrive_over_rabbitmq() {
-    assert_every_metric_arrives(BrokerKind::RabbitMq);
+    assert_every_metric_arrives(BrokerKind::RabbitMq, NAMED_QUEUE_ONLY);
 }
 
 #[test]
 #[cfg_attr(without = "debian13", ignore)]
 fn metrics_arrive_over_rabbitmq4() {
-    assert_every_metric_arrives(BrokerKind::RabbitMq4);
+    assert_every_metric_arrives(BrokerKind::RabbitMq4, NAMED_QUEUE_ONLY);
 }
 
 #[test]
 fn metrics_arrive_over_activemq() {
-    assert_every_metric_arrives(BrokerKind::ActiveMq);
+    assert_every_metric_arrives(BrokerKind::ActiveMq, NAMED_QUEUE_ONLY);
 }
 
 #[test]
 #[cfg_attr(without = "artemis", ignore)]
 fn metrics_arrive_over_artemis() {
-    assert_every_metric_arrives(BrokerKind::Artemis);
+    assert_every_metric_arrives(BrokerKind::Artemis, NAMED_QUEUE_ONLY);
 }
 
-fn assert_every_metric_arrives(kind: BrokerKind) {
-    let mut chain = BrokerPipeline::start(kind);
+#[test]
+fn metrics_arrive_over_the_private_queue() {
+    assert_every_metric_arrives(BrokerKind::RabbitMq, &[]);
+}
+
+fn assert_every_metric_arrives(kind: BrokerKind, broker_settings: &[&str]) {
+    let mut chain = BrokerPipeline::start(kind, broker_settings);
     check_consumer_outage(&mut chain);
     check_competing_consumers(&mut chain);
     check_queue_recreation(&mut chain);
@@ -83,7 +89,7 @@ fn check_competing_consumers(chain: &mut BrokerPipeline) {
 /// The link stays connected meanwhile. RabbitMQ before 4.4 confirms metrics although it has no queue.
 fn check_queue_recreation(chain: &mut BrokerPipeline) {
     chain.stop_consumers();
-    chain.broker.delete_queue(&chain.queue);
+    delete_queues(&mut chain.broker, &chain.queues);
     chain.send_step();
     chain.wait_for_broker_receipts();
     chain.start_consumers();
@@ -95,7 +101,7 @@ fn check_queue_recreation(chain: &mut BrokerPipeline) {
 fn check_queue_deletion_under_load(chain: &mut BrokerPipeline) {
     let load = TestPoints::new("load", 1, 1);
     std::thread::scope(|scope| {
-        let deletion = scope.spawn(|| chain.broker.delete_queue(&chain.queue));
+        let deletion = scope.spawn(|| delete_queues(&mut chain.broker, &chain.queues));
         while !deletion.is_finished() {
             send_plaintext(chain.deployment.node("edge").graphite_address(), &load, load.all()).unwrap();
         }
@@ -149,13 +155,20 @@ fn check_database_failure(chain: &mut BrokerPipeline) {
     chain.wait_for_delivery();
 }
 
+fn delete_queues(broker: &mut BrokerServer, queues: &[String]) {
+    for queue in queues {
+        broker.delete_queue(queue);
+    }
+}
+
 /// An agent, a broker, two consumers and a database. Fields are dropped in order.
 struct BrokerPipeline {
     consumers: [PacketboatProcess; 2],
     edge: PacketboatProcess,
     database: DatabaseServer,
     broker: BrokerServer,
-    queue: String,
+    /// The queues that carry metrics.
+    queues: Vec<String>,
     points: TestPoints,
     sent_count: usize,
     topology: PathBuf,
@@ -164,7 +177,7 @@ struct BrokerPipeline {
 
 impl BrokerPipeline {
     /// The consumers are not running yet.
-    fn start(kind: BrokerKind) -> Self {
+    fn start(kind: BrokerKind, broker_settings: &[&str]) -> Self {
         let deployment = Deployment::new(&format!("receipts-{kind}"), &["edge", "drain-0", "drain-1"]);
         let broker = BrokerServer::start(kind);
         let database = DatabaseServer::start(remote_write::DatabaseProduct::VictoriaMetrics);
@@ -174,7 +187,7 @@ impl BrokerPipeline {
         let topology = deployment
             .topology()
             .queue(&queue)
-            .broker("mq", broker.address(), &[])
+            .broker("mq", broker.address(), broker_settings)
             .agent("edge", &["forward: { to: mq }"])
             .consumer("drain-0", "mq", &[&output])
             .consumer("drain-1", "mq", &[&output])
@@ -187,13 +200,18 @@ impl BrokerPipeline {
             consumer
         });
 
+        let mut queues = vec![queue.clone()];
+        if broker_settings != NAMED_QUEUE_ONLY {
+            queues.push(private_queue_name("test", &queue));
+        }
+
         let points = TestPoints::new(&format!("receipts.{kind}"), NAMES, 9 * METRICS_PER_STEP);
         Self {
             consumers,
             edge,
             database,
             broker,
-            queue,
+            queues,
             points,
             sent_count: 0,
             topology,
@@ -208,9 +226,13 @@ impl BrokerPipeline {
         self.sent_count = step.end;
     }
 
-    /// Waits until the broker has confirmed everything.
+    /// Waits until the broker has confirmed everything, or as much as a private queue takes without a consumer.
     fn wait_for_broker_receipts(&self) {
-        wait_for_empty_backlog(&self.edge, "mq");
+        poll_until(WAIT_TIMEOUT, "the broker's receipts", || {
+            let acks = self.edge.status()["acks"].clone();
+            let awaits_readers = acks["private_links"][0] == "mq" && acks["paced_links"][0] == "mq";
+            ok_if(self.edge.backlog("mq") == 0 || awaits_readers, acks)
+        });
     }
 
     /// Changes the topology, and reloads the agent only.

@@ -109,6 +109,9 @@ fn assert_a_wrong_login_is_rejected_and_loses_nothing(kind: BrokerKind) {
     let mut agent = mesh.deployment.start_agent("us", &own_topology);
     send_plaintext(address, &points, 0..1000).unwrap();
     wait_for_violation(&consumer, "login guest at mq", "claims to be us");
+    poll_until(WAIT_TIMEOUT, "the rejected lines", || {
+        ok_if(!mesh.dead_letter_lines("eu", "login guest").is_empty(), "none")
+    });
 
     mesh.write_topology("us.yaml", UNVERIFIED, &mesh.dmz_login, &[]);
     agent.reload(WAIT_TIMEOUT);
@@ -121,7 +124,6 @@ fn assert_a_wrong_login_is_rejected_and_loses_nothing(kind: BrokerKind) {
     });
     assert!(!has_watermark(&consumer, "us"));
     assert_eq!(mesh.graphite.ledger().line_count(), 0);
-    assert!(!mesh.dead_letter_lines("eu", "login guest").is_empty());
 
     mesh.write_topology("us.yaml", VERIFIED, OWN_LOGIN, &[]);
     agent.reload(WAIT_TIMEOUT);

@@ -68,7 +68,6 @@ impl ReaderDeliveryObserver {
         intake: Intake,
         peers: PeerTracker,
         delivery: DeliveryTrackers,
-        clock: Clock,
     ) -> Self {
         let replier = AckReplier::new(
             upstream_name,
@@ -80,12 +79,12 @@ impl ReaderDeliveryObserver {
             upstream_name: upstream_name.to_owned(),
             is_upstream_agent: upstream.is_agent,
             role,
+            clock: intake.clock().clone(),
             intake,
             peers,
             delivery,
             replier,
             copies: None,
-            clock,
         }
     }
 

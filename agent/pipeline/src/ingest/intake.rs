@@ -165,6 +165,10 @@ impl Intake {
         &self.0.spool
     }
 
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.0.clock
+    }
+
     /// Blocks new callers, and flushes all accepted lines to the spool.
     pub async fn pause_and_flush(&self) -> PausedIntake<'_> {
         let guard = self.0.routing_lock.write().await;

@@ -72,7 +72,6 @@ impl CollectLinkTask {
             intake.clone(),
             peers,
             delivery,
-            clock.clone(),
         );
 
         let settings = SubscriptionSettings {

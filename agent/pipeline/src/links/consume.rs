@@ -210,7 +210,6 @@ impl ConsumerTask {
                 intake.clone(),
                 peers.clone(),
                 delivery.clone(),
-                clock.clone(),
             )
             .with_pacer(pacer.clone())
             .with_copies(copies.clone()),

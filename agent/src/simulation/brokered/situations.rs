@@ -213,11 +213,12 @@ fn a_change_of_acks_node_by_node_resends_only_what_is_unacknowledged() {
                 mesh.wait_for_watermarks(60).await;
             }
         }
-        mesh.drain_and_verify(60).await;
 
         // Each site leaves the private queue three times, and resends the metrics of its last seconds there.
+        let max_resent_lines = SITES.len() * 3 * 15 * mesh.settings.site_rate;
+        mesh.drain_and_verify(60).await;
         let resent_lines = usize::try_from(mesh.resent_lines().await).unwrap();
-        assert!(resent_lines <= SITES.len() * 3 * 15 * mesh.settings.site_rate, "{resent_lines}");
+        assert!(resent_lines <= max_resent_lines, "{resent_lines}");
         assert!(mesh.duplicates() <= resent_lines);
     });
 }

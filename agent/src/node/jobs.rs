@@ -325,22 +325,18 @@ impl NodeJobRunner {
             let link_index = context.link_index(name);
             let watch = self.get_or_create_watch(name, context);
             let config = &setup.spool.links[link_index];
-            let acks = if let Some(broker_queue) = config.acknowledged_queue() {
-                Some(EndToEndAckLink {
-                    acks: node.delivery.acks.clone(),
-                    name: name.clone(),
-                    broker: link.to.concat(),
-                    broker_queue: broker_queue.to_owned(),
-                    private_queue: private_queue_name(&setup.node.mesh, destination),
-                    settings: link.clone(),
-                    spool: node.spool.clone(),
-                    link_index,
-                    pacer: watch.catch_up_pacer().clone(),
-                    endpoint_health: watch.endpoint_health().clone(),
-                })
-            } else {
-                None
-            };
+            let acks = config.acknowledged_queue().map(|broker_queue| EndToEndAckLink {
+                acks: node.delivery.acks.clone(),
+                name: name.clone(),
+                broker: link.to.concat(),
+                broker_queue: broker_queue.to_owned(),
+                private_queue: private_queue_name(&setup.node.mesh, destination),
+                settings: link.clone(),
+                spool: node.spool.clone(),
+                link_index,
+                pacer: watch.catch_up_pacer().clone(),
+                endpoint_health: watch.endpoint_health().clone(),
+            });
 
             let sender = BacklogSendTask {
                 mesh: setup.node.mesh.clone(),

@@ -14,7 +14,7 @@ use forwarder::source::subscription::{
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
-use forwarder::{Batch, BatchOrigin, Clock, Connect, Lane};
+use forwarder::{Batch, BatchOrigin, Connect, Lane};
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use topology::model::StompUpstream;
@@ -55,7 +55,6 @@ pub(crate) struct ReaderDeliveryObserver {
     replier: AckReplier,
     /// Set in a consumer.
     copies: Option<OwnCopies>,
-    clock: Clock,
 }
 
 impl ReaderDeliveryObserver {
@@ -79,7 +78,6 @@ impl ReaderDeliveryObserver {
             upstream_name: upstream_name.to_owned(),
             is_upstream_agent: upstream.is_agent,
             role,
-            clock: intake.clock().clone(),
             intake,
             peers,
             delivery,
@@ -116,7 +114,7 @@ impl ReaderDeliveryObserver {
                 health,
                 &self.delivery.acks,
                 self.intake.spool(),
-                &self.clock,
+                self.intake.clock(),
             )
             .await;
     }
@@ -195,7 +193,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
     }
 
     fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus) {
-        let now = self.clock.read();
+        let now = self.intake.clock().read();
         self.delivery.watermarks.on_batch_received(origin);
 
         if self.is_upstream_agent {
@@ -243,7 +241,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         }
 
         let watermarks = &self.delivery.watermarks;
-        let now = self.clock.read();
+        let now = self.intake.clock().read();
         let site_clock = self.peers.clocks().offset_of(record.origin.site(), now);
         watermarks.on_batch_processed(&record.origin, record.accepted_at, site_clock, now.wall);
 
@@ -285,12 +283,12 @@ impl ReceivedWatermark for SubscriptionWatermark {
     }
 
     fn on_arrival(&self, sender_status: SenderStatus) {
-        let ReaderDeliveryObserver { upstream_name, peers, delivery, clock, .. } = &*self.reader;
+        let ReaderDeliveryObserver { upstream_name, peers, delivery, intake, .. } = &*self.reader;
         if self.reader.is_upstream_agent {
             return;
         }
 
-        let now = clock.read();
+        let now = intake.clock().read();
         let sender = self.sender();
         let clocks = peers.clocks();
         if let Some(sent_at) = sender_status.clock {
@@ -327,7 +325,7 @@ impl ReceivedWatermark for SubscriptionWatermark {
             None
         };
 
-        let now = reader.clock.read();
+        let now = reader.intake.clock().read();
         let sender_clock = reader.peers.clocks().offset_of(&watermark.sender, now);
         reader
             .delivery

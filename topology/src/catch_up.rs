@@ -140,7 +140,7 @@ impl CatchUpPlan {
         let is_paced = |writer: &&GraphiteWriter<'_>| writer.policy == CatchUpPolicy::Default;
         let mut paced_writers = paths.writers.iter().filter(is_paced);
         if !paced_writers.any(|writer| databases.contains(&&writer.database))
-            || paths.nodes.leads_to_prometheus(&agent.name)
+            || paths.nodes.leads_to_ordered_writer(&agent.name)
         {
             return;
         }
@@ -392,7 +392,7 @@ fn policy_without_consumers<'m>(
 
 /// The policy of a `link` whose metrics are read by other nodes than Graphite consumers.
 fn policy_for_readers(paths: &RemoteWritePathNodes, link: &Link, readers: &[&str]) -> CatchUpPolicy {
-    let leads_to_prometheus = readers.iter().any(|reader| paths.leads_to_prometheus(reader));
+    let leads_to_prometheus = readers.iter().any(|reader| paths.leads_to_ordered_writer(reader));
     let leads_to_graphite = readers.iter().any(|reader| paths.leads_to_graphite(reader));
     if leads_to_prometheus && !leads_to_graphite {
         return CatchUpPolicy::RemoteWrite { protects_broker: false };

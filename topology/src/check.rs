@@ -11,6 +11,7 @@ mod compare;
 mod normalize;
 mod read;
 mod resolve;
+mod shared_queues;
 
 use read::drafts::MeshDraft;
 use read::errors::ConfigErrorCollector;
@@ -124,16 +125,21 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
         name: name?,
         queue: default_queue.to_owned(),
         self_metrics: self_metrics?.unwrap_or(true),
-        brokers: drafts.brokers.valid_nodes,
+        brokers: drafts.brokers.valid_nodes.clone(),
         agents,
         consumers,
-        queues: queues?,
+        queues: queues.clone()?,
     };
 
     // These defaults depend on other nodes, so they need the complete mesh.
     crate::remote_write_paths::adapt_links_to_their_databases(&mut mesh);
     resolve::hold_on_acknowledged_links(&mut mesh);
     resolve::assign_private_queues(&mut mesh);
+
+    // The mesh lacks any invalid link, which would look like another database.
+    if root.collector.is_empty() {
+        shared_queues::check_readers_have_same_databases(&mesh, &drafts);
+    }
     Ok(mesh)
 }
 

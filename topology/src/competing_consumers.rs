@@ -9,7 +9,9 @@
 use std::collections::HashSet;
 
 use crate::TopologyDiagnostic;
-use crate::model::{BrokerAckMode, Mesh, MeshGraph, NodeSettingsRef, find_reachable_status_address};
+use crate::model::{
+    AgentOrConsumer, BrokerAckMode, Mesh, MeshGraph, NodeSettingsRef, find_reachable_status_address,
+};
 use crate::remote_write_paths::RemoteWritePathNodes;
 
 /// The node pairs in which the first node queries the second for its watermarks.
@@ -74,21 +76,42 @@ fn blocked_watermark_query_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     warnings
 }
 
-/// Warns about each queue that has several readers on the path to a remote write database.
+/// Warns about each queue that has several readers on the path to a remote write database, and otherwise about each
+/// consumer that sends fresh metrics first to such a database.
 fn prometheus_reordering_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
     let write_paths = RemoteWritePathNodes::new(mesh);
-    let mut warnings = Vec::new();
+    let warning = |node: NodeSettingsRef<'_>, cause: &str, alternative: &str| {
+        let message = format!("{cause}, so Prometheus rejects much of a backlog as out of order");
+        let fix = format!(
+            "set `storage.tsdb.out_of_order_time_window` in Prometheus to the longest outage, such as 7d, or \
+             {alternative}. VictoriaMetrics needs neither"
+        );
+        TopologyDiagnostic::for_key(node.key_path(), message, fix)
+    };
 
+    let mut warnings = Vec::new();
+    let mut competitors = HashSet::new();
     for (source, mut readers) in MeshGraph::from_mesh(mesh).competing_consumer_groups() {
         readers.retain(|reader| write_paths.leads_to_prometheus(reader.name));
         let [first, second, ..] = readers[..] else { continue };
 
-        let message = format!(
-            "competes for a queue on `{source}` with `{}`, so Prometheus rejects much of a backlog as out of order",
-            first.name
-        );
-        let fix = "set `storage.tsdb.out_of_order_time_window` in Prometheus to the longest outage, such as 7d, or use one consumer. VictoriaMetrics needs neither";
-        warnings.push(TopologyDiagnostic::for_key(second.key_path(), message, fix));
+        let cause = format!("competes for a queue on `{source}` with `{}`", first.name);
+        let alternative = if write_paths.leads_to_ordered_writer(second.name) {
+            "use one consumer"
+        } else {
+            "use one consumer with `fresh_first: false`"
+        };
+        warnings.push(warning(second, &cause, alternative));
+        competitors.extend(readers.iter().map(|reader| reader.name));
+    }
+
+    for node in mesh.nodes().filter(|node| !competitors.contains(node.name)) {
+        if matches!(node.definition, AgentOrConsumer::Agent(agent) if agent.is_consumer)
+            && write_paths.leads_to_prometheus(node.name)
+            && !write_paths.leads_to_ordered_writer(node.name)
+        {
+            warnings.push(warning(node, "gets fresh metrics first for Graphite", "set `fresh_first: false`"));
+        }
     }
     warnings
 }

@@ -49,6 +49,7 @@ pub use backlog_id::{BacklogId, is_same_or_parent_link};
 pub(crate) use expected_senders::ClientSelector;
 pub use expected_senders::{ClientSelectorList, SenderWarningExemptions};
 pub use feeds::InboundFeed;
+pub(crate) use feeds::is_topic_or_exchange;
 pub(crate) use graph::canonical_queue_name;
 pub use graph::{MeshGraph, Subscription};
 pub(crate) use label_template::LabelTemplateSegment;
@@ -212,8 +213,8 @@ pub struct Agent {
     pub aggregates: Vec<Aggregate>,
     /// The memory limit for their output series. `None` means [`DEFAULT_AGGREGATE_MEMORY_BYTES`].
     pub aggregate_memory_bytes: Option<u64>,
-    /// Whether it is declared under `consumers`. A consumer with a ring needs a spool, so it runs as an agent with
-    /// `collect`.
+    /// Whether it is declared under `consumers`. A consumer with several databases or a ring needs a spool, so it runs
+    /// as an agent with `collect`.
     pub is_consumer: bool,
 }
 
@@ -346,9 +347,13 @@ impl LinkPacing {
         !self.fresh_first && !self.is_order_explicit
     }
 
-    /// The same rate in strict order.
-    pub(crate) fn with_strict_order(self) -> Self {
-        Self { fresh_first: false, ..self }
+    /// The same rate, in strict order if `database` requires that.
+    pub(crate) fn for_database(self, database: &DatabaseUpstream) -> Self {
+        if database.requires_ordered_samples() {
+            Self { fresh_first: false, is_order_explicit: false, ..self }
+        } else {
+            self
+        }
     }
 }
 
@@ -485,6 +490,8 @@ pub struct Link {
     pub leads_to_remote_write: bool,
     /// Whether its metrics reach Graphite, and no other database of the mesh.
     pub leads_only_to_graphite: bool,
+    /// Whether its metrics reach a remote write database through other nodes of the mesh, and no Graphite.
+    pub leads_only_to_remote_write: bool,
     /// The per-link size limit, in bytes. Never exceeds the spool limit.
     pub max_size_bytes: Option<u64>,
     /// The overflow policy at the link's limit. Inherited from the spool if the link has no limit.
@@ -497,7 +504,8 @@ pub struct Link {
     pub max_age: Option<Duration>,
     /// Retention of confirmed batches. `None`: they are deleted immediately.
     pub hold: Option<HoldRetention>,
-    /// Whether `hold` is set explicitly. Otherwise a remote write link holds batches only for VictoriaMetrics.
+    /// Whether `hold` is set explicitly. Otherwise a remote write link holds nothing for a database that is known to be
+    /// durable.
     pub is_hold_explicit: bool,
 }
 
@@ -533,6 +541,14 @@ pub struct HoldRetention {
 impl HoldRetention {
     /// The retention that `hold: on` selects, and the default of a link to Graphite or to a broker.
     pub const DEFAULT: Self = Self { time: Duration::from_secs(6 * 3600), max_size_bytes: None };
+
+    /// The default retention of a link to `database`.
+    pub(crate) fn for_link_to(database: &DatabaseUpstream) -> Option<Self> {
+        match database {
+            DatabaseUpstream::Graphite(_) => Some(Self::DEFAULT),
+            DatabaseUpstream::Prometheus(_) => Self::for_automatic_replay(database),
+        }
+    }
 
     /// The retention that suffices for an automatic replay to `database`, if it has such replays.
     pub(crate) fn for_automatic_replay(database: &DatabaseUpstream) -> Option<Self> {

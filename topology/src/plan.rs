@@ -6,6 +6,7 @@ mod aggregates;
 mod backlogs;
 mod change;
 mod clients;
+mod databases;
 #[cfg(test)]
 mod every_key;
 mod infrastructure;
@@ -31,7 +32,7 @@ pub fn plan_changes(old: &Mesh, new: &Mesh) -> Vec<PlannedChange> {
     let mut changes = PlannedChanges::default();
     let versions = OldAndNewMesh::new(old, new);
 
-    plan_route_changes(&mut changes, old, new, &versions.consumers_gaining_or_losing_ring());
+    plan_route_changes(&mut changes, old, new, &versions.consumers_gaining_or_losing_spool());
     plan_all_node_changes(&mut changes, &versions);
     clients::report_removed_queues(&mut changes.for_node(ALL_NODES), old, new);
     infrastructure::report_broker_changes(&mut changes, old, new);
@@ -79,8 +80,8 @@ impl<'m> OldAndNewMesh<'m> {
         self.new_nodes_by_unit.get(&old_node.systemd_unit()).copied()
     }
 
-    /// The consumers that gain or lose a ring, and therefore run as an agent in only one version.
-    fn consumers_gaining_or_losing_ring(&self) -> HashSet<&'m str> {
+    /// The consumers that gain or lose a spool, and therefore run as an agent in only one version.
+    fn consumers_gaining_or_losing_spool(&self) -> HashSet<&'m str> {
         let mut names = HashSet::new();
         for old_node in self.old.mesh().nodes() {
             if let Some(new_node) = self.find_new_version(old_node)
@@ -145,7 +146,7 @@ fn plan_all_node_changes(changes: &mut PlannedChanges, versions: &OldAndNewMesh<
     }
 }
 
-/// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a ring.
+/// Compares a node that exists in both versions. A consumer is treated as an agent in any version where it has a spool.
 fn plan_node_update(
     effects: &mut NodeChangeRecorder<'_>,
     versions: &OldAndNewMesh<'_>,
@@ -160,16 +161,18 @@ fn plan_node_update(
         restart_keys.push("listen");
     }
 
+    databases::report_moves_and_additions(effects, old, new);
+
     match (spool_dir(old), spool_dir(new)) {
         (None, Some(dir)) => {
-            effects.add(Reroute, format!("metrics: now to a ring, with backlogs in {}", dir.display()));
-            effects.add(Restart, format!("ring added: systemctl restart {unit}"));
+            effects.add(Reroute, format!("metrics: now through a spool in {}", dir.display()));
+            effects.add(Restart, format!("spool added: systemctl restart {unit}"));
             return;
         }
         (Some(dir), None) => {
             let dir = dir.display();
-            effects.add(Orphan, format!("its shard backlogs stay in {dir}; let them drain first"));
-            effects.add(Restart, format!("ring removed: systemctl restart {unit}"));
+            effects.add(Orphan, format!("its backlogs stay in {dir}; let them drain first"));
+            effects.add(Restart, format!("spool removed: systemctl restart {unit}"));
             return;
         }
         (Some(old_dir), Some(new_dir)) => {
@@ -526,6 +529,8 @@ mod tests {
                 "Orphan eu: metrics: now to no node, previously to c",
                 "Reroute us: metrics: now to c, previously to no node",
                 "Reroute c: metrics: now to h:2003, previously to g:2003",
+                "Move c: Graphite moves from g:2003 to h:2003, which gets the latest deliveries again. If it has an older \
+                 copy of the data, run this once all nodes have the change: packetboat replay --node c --from TIME_OF_COPY",
                 "Reload a: systemctl reload packetboat@a",
                 "Reload c: systemctl reload packetboat-consumer@c",
             ],

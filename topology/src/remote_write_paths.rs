@@ -1,10 +1,11 @@
 //! Finds the links on a path to a remote write database.
 //!
-//! Prometheus rejects out-of-order samples, so fresh metrics must not overtake a backlog on these paths.
+//! Prometheus rejects out-of-order samples, so fresh metrics must not overtake a backlog on these paths. The
+//! exception is a consumer that also writes to Graphite, whose dashboards must not suffer from a second database.
 
 use std::collections::HashSet;
 
-use crate::model::{ListenProtocol, Mesh, MeshGraph};
+use crate::model::{Agent, ListenProtocol, Mesh, MeshGraph};
 
 /// Classifies nodes by their position on remote write paths.
 pub(crate) struct RemoteWritePathNodes {
@@ -12,6 +13,8 @@ pub(crate) struct RemoteWritePathNodes {
     after_listener: HashSet<String>,
     /// Nodes whose metrics reach a remote write database.
     before_prometheus: HashSet<String>,
+    /// Those of them that must keep the order of the metrics for it.
+    before_ordered_writer: HashSet<String>,
     /// Nodes whose metrics reach Graphite.
     before_graphite: HashSet<String>,
     /// Nodes whose metrics reach Graphite through a link with neither `max_rate` nor `graphite_web`.
@@ -58,7 +61,11 @@ impl RemoteWritePathNodes {
         }
 
         let graph = MeshGraph::from_mesh(mesh);
+        let mut ordered_writers = prometheus_writers.clone();
+        ordered_writers.retain(|name| !graph.agent(name).is_some_and(is_fresh_first_consumer));
+
         Self {
+            before_ordered_writer: graph.upstream_of(ordered_writers),
             after_listener: graph.downstream_of(listeners),
             before_prometheus: graph.upstream_of(prometheus_writers),
             before_graphite: graph.upstream_of(graphite_writers),
@@ -76,6 +83,11 @@ impl RemoteWritePathNodes {
         self.before_prometheus.contains(node)
     }
 
+    /// Whether the metrics of `node` reach a remote write database that gets them in order.
+    pub(crate) fn leads_to_ordered_writer(&self, node: &str) -> bool {
+        self.before_ordered_writer.contains(node)
+    }
+
     /// Whether the metrics of `node` reach Graphite.
     pub(crate) fn leads_to_graphite(&self, node: &str) -> bool {
         self.before_graphite.contains(node)
@@ -89,9 +101,13 @@ impl RemoteWritePathNodes {
     /// Whether this hop must preserve order. Remote write requests also stay in order if their destination is not in
     /// the topology.
     fn needs_order(&self, from: &str, to: &str) -> bool {
-        self.before_prometheus.contains(to)
+        self.leads_to_ordered_writer(to)
             || (self.after_listener.contains(from) && !self.before_graphite.contains(to))
     }
+}
+
+fn is_fresh_first_consumer(agent: &Agent) -> bool {
+    agent.is_consumer && agent.forward.iter().any(|link| link.pacing.fresh_first)
 }
 
 /// Records which databases each link leads to. Enables in-order delivery on each link of a remote write path, unless
@@ -102,8 +118,9 @@ pub(crate) fn adapt_links_to_their_databases(mesh: &mut Mesh) {
     for agent in &mut mesh.agents {
         for link in &mut agent.forward {
             link.leads_to_remote_write = link.to.iter().any(|to| write_paths.leads_to_prometheus(to));
-            link.leads_only_to_graphite =
-                !link.leads_to_remote_write && link.to.iter().any(|to| write_paths.leads_to_graphite(to));
+            let leads_to_graphite = link.to.iter().any(|to| write_paths.leads_to_graphite(to));
+            link.leads_only_to_graphite = leads_to_graphite && !link.leads_to_remote_write;
+            link.leads_only_to_remote_write = link.leads_to_remote_write && !leads_to_graphite;
 
             let needs_order = link.to.iter().any(|to| write_paths.needs_order(&agent.name, to));
             if needs_order && !link.pacing.is_order_explicit {
@@ -144,5 +161,22 @@ mod tests {
         assert_eq!(fresh_first("remote_write", "", graphite), [true; 2]);
         assert_eq!(fresh_first("remote_write", "", "region: eu"), [false; 2]);
         assert_eq!(fresh_first("post", "", "region: eu"), [true; 2]);
+    }
+
+    #[test]
+    fn a_second_database_of_a_consumer_does_not_change_how_graphite_catches_up() {
+        let site = |databases: &str| {
+            let mesh = Topology::parse(&format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ site: {{ host: s, forward: eu }} }}
+consumers: {{ c: {{ from: eu, {databases} }} }}"
+            ))
+            .unwrap();
+            let pace = crate::catch_up::CatchUpPlan::for_node(&mesh, "site").paces["eu"];
+            (mesh.agents[0].forward[0].pacing.fresh_first, pace.policy)
+        };
+
+        let both = "to: ['graphite://g', 'prometheus+http://p']";
+        assert_eq!(site(both), site("graphite: g"));
+        assert!(site(both).0 && !site(&format!("{both}, fresh_first: false")).0);
     }
 }

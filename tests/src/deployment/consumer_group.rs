@@ -95,7 +95,7 @@ impl ConsumerGroupConfig {
         let mut topology = deployment.topology().queue(&queue).custom_brokers(&broker_entry);
         for (name, sink) in names.iter().zip(&sinks) {
             let output = graphite_output(sink.address());
-            let mut settings = vec![output.as_str(), "connections: 2"];
+            let mut settings = vec![output.as_str(), "connections: 2", "shared_storage: true"];
             if !setting.is_empty() {
                 settings.push(setting);
             }

@@ -64,8 +64,11 @@ impl PipelineFixture {
         let mut carbon_proxies = Vec::new();
         for name in CONSUMERS {
             let proxy = FaultProxy::with_ledger(carbon.address(), Arc::clone(&ledger));
-            topology =
-                topology.consumer(name, "eu-inside", &[&graphite_output(proxy.address()), "connections: 2"]);
+            topology = topology.consumer(
+                name,
+                "eu-inside",
+                &[&graphite_output(proxy.address()), "connections: 2", "shared_storage: true"],
+            );
             carbon_proxies.push(proxy);
         }
 

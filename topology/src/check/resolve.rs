@@ -12,7 +12,7 @@ use super::read::collects::{self, CollectLinkDraft};
 use super::read::connections::ConnectionSettingsDraft;
 use super::read::consumers::ConsumerConfigDraft;
 use super::read::drafts::MeshDraft;
-use super::read::links::{self, ForwardLinkDraft, LinkTarget, LocatedNodeName};
+use super::read::links::{ForwardLinkDraft, LinkTarget, LocatedNodeName};
 use super::read::nodes::NodeDraft;
 use super::read::value::{
     ConfigCheckResult, ConfigValue, ReportedConfigError, borrow_result, collect_all_results,
@@ -52,7 +52,7 @@ pub(super) fn resolve_nodes(drafts: &MeshDraft<'_>, default_queue: &str) -> (Vec
         let Some(consumer) = resolver.resolve_consumer(draft) else {
             continue;
         };
-        match resolver.ring_consumer_to_agent(draft, &consumer) {
+        match resolver.spooling_consumer_to_agent(draft, &consumer) {
             Some(agent) => agents.push(agent),
             None => consumers.push(consumer),
         }
@@ -167,8 +167,7 @@ impl MeshDraftResolver<'_> {
         link.is_hold_explicit = draft.connection.section.has_key("hold");
         if !link.is_hold_explicit {
             link.hold = match link.upstream.database() {
-                Some(DatabaseUpstream::Graphite(_)) => Some(HoldRetention::DEFAULT),
-                Some(database) => HoldRetention::for_automatic_replay(database),
+                Some(database) => HoldRetention::for_link_to(database),
                 // Without `acks`, it depends on the readers of the queue, which are not resolved yet.
                 None => broker
                     .filter(|broker| broker.acks == Some(BrokerAckMode::EndToEnd))
@@ -332,9 +331,13 @@ impl MeshDraftResolver<'_> {
         })
     }
 
-    /// Builds the agent that implements a consumer with a ring. `None` for other consumers.
-    fn ring_consumer_to_agent(&self, draft: &ConsumerConfigDraft<'_>, consumer: &Consumer) -> Option<Agent> {
-        let (ring, spool) = draft.ring.as_ref()?;
+    /// Builds the agent that implements a consumer with a spool. `None` for other consumers.
+    fn spooling_consumer_to_agent(
+        &self,
+        draft: &ConsumerConfigDraft<'_>,
+        consumer: &Consumer,
+    ) -> Option<Agent> {
+        let spool = draft.spool.as_ref()?;
         let Consumer {
             name,
             host,
@@ -342,7 +345,7 @@ impl MeshDraftResolver<'_> {
             broker,
             queue,
             private_queue,
-            database,
+            database: _,
             hold,
             rules,
             pacing,
@@ -352,7 +355,7 @@ impl MeshDraftResolver<'_> {
         } = consumer.clone();
 
         if !queues::is_declared_queue(self.drafts.queues, &queue) {
-            let message = "is not a declared queue, but a consumer with a ring needs a backlog for it";
+            let message = "is not a declared queue, but a consumer with several databases or a ring needs a backlog for it";
             draft
                 .connection
                 .section
@@ -364,21 +367,30 @@ impl MeshDraftResolver<'_> {
             .all_queues
             .iter()
             .filter(|entry| entry.queue == self.default_queue || entry.queue == queue);
+        let link_queues: Arc<[_]> = link_queues.cloned().collect();
         let is_hold_explicit = draft.connection.section.has_key("hold");
-        let link = Link {
-            name: links::DEFAULT_RING_LINK_NAME.to_owned(),
-            upstream: Upstream::Database(database),
-            queues: link_queues.cloned().collect(),
-            when_full: spool.settings.when_full,
-            hold: if is_hold_explicit {
-                hold
-            } else {
-                Some(HoldRetention::DEFAULT)
-            },
-            is_hold_explicit,
-            pacing,
-            ..Link::default()
-        };
+
+        let mut forward = Vec::new();
+        for database in &draft.databases {
+            let link = Link {
+                name: database.link_name(),
+                upstream: Upstream::Database(database.upstream.clone()),
+                queues: Arc::clone(&link_queues),
+                when_full: spool.settings.when_full,
+                hold: if is_hold_explicit {
+                    hold
+                } else {
+                    HoldRetention::for_link_to(&database.upstream)
+                },
+                is_hold_explicit,
+                pacing: pacing.for_database(&database.upstream),
+                ..Link::default()
+            };
+            match &database.ring {
+                Some(ring) => forward.extend(build_shard_links(&link, ring)),
+                None => forward.push(link),
+            }
+        }
 
         let collect_pacing = LinkPacing { max_rate: None, is_rate_explicit: false, ..pacing };
         Some(Agent {
@@ -388,7 +400,7 @@ impl MeshDraftResolver<'_> {
             tls,
             client_tls,
             spool: spool.settings.clone(),
-            forward: build_shard_links(&link, ring),
+            forward,
             collect: vec![CollectLink {
                 name: from.clone(),
                 from,

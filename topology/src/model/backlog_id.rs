@@ -57,7 +57,7 @@ impl<'a> BacklogId<'a> {
 
 impl Link {
     /// The name of its `forward` entry, which all shards of a ring share.
-    pub(crate) fn declared_name(&self) -> &str {
+    pub fn declared_name(&self) -> &str {
         BacklogId::parse(&self.name).declared_link().unwrap_or_default()
     }
 }

@@ -365,7 +365,7 @@ impl<'m> MeshGraph<'m> {
 }
 
 /// Each subscriber of a topic or an exchange gets all messages.
-fn is_topic_or_exchange(queue: &str) -> bool {
+pub(crate) fn is_topic_or_exchange(queue: &str) -> bool {
     ["/topic/", "/exchange/"]
         .iter()
         .any(|prefix| queue.starts_with(prefix))

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use super::{Agent, Link, LinkPacing, Mesh};
 
 /// A queue on an agent or a broker, as (node name, [canonical queue name](canonical_queue_name)).
-pub(super) type NodeQueue<'m> = (&'m str, &'m str);
+pub(crate) type NodeQueue<'m> = (&'m str, &'m str);
 
 /// The links and subscriptions of a mesh. A query only visits the relevant part of it.
 #[derive(Debug)]
@@ -175,7 +175,7 @@ impl<'m> MeshGraph<'m> {
     }
 
     /// Each queue that is fetched, with its subscriptions, sorted by node.
-    pub(super) fn fetched_queues(&self) -> &BTreeMap<NodeQueue<'m>, Vec<Subscription<'m>>> {
+    pub(crate) fn fetched_queues(&self) -> &BTreeMap<NodeQueue<'m>, Vec<Subscription<'m>>> {
         &self.subscriptions_by_queue
     }
 

@@ -49,7 +49,7 @@ impl Mesh {
         let error = match self.agents.iter().find(|agent| agent.name == name) {
             Some(agent) if agent.is_consumer => UnknownNodeError {
                 message: format!(
-                    "the consumer `{name}` now uses a ring and needs a restart: systemctl restart {}",
+                    "the consumer `{name}` now needs a spool, and therefore a restart: systemctl restart {}",
                     agent.systemd_unit()
                 ),
             },

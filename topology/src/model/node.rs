@@ -24,9 +24,9 @@ pub struct NodeSettingsRef<'m> {
 /// The full configuration of a node.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum AgentOrConsumer<'m> {
-    /// An agent, or a consumer with a ring.
+    /// An agent, or a consumer with a spool.
     Agent(&'m Agent),
-    /// A consumer without a ring.
+    /// A consumer with a single database that is not a ring.
     Consumer(&'m Consumer),
 }
 

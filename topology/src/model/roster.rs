@@ -216,7 +216,9 @@ mod tests {
 brokers: { mq: { urls: [stomp://mq] }, idle: { urls: [stomp://idle] } }
 agents:
   us: { host: US., region: west, forward: [{ to: mq }, { to: mq, name: copy, queue: /queue/copy }] }
-consumers: { c: { from: mq, graphite: [g] }, near: { host: eu, from: mq, graphite: [localhost] } }";
+consumers:
+  c: { from: mq, graphite: [g], shared_storage: true }
+  near: { host: eu, from: mq, graphite: [localhost], shared_storage: true }";
         let roster = Topology::parse(text)
             .unwrap_or_else(|errors| panic!("{errors}"))
             .roster();

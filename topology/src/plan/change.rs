@@ -35,6 +35,8 @@ pub enum TopologyChangeEffect {
     Filter,
     /// Metrics take a different route.
     Reroute,
+    /// A database has a new address.
+    Move,
     /// Another change that the operator should know about or prepare for.
     Note,
     /// The node is removed.

@@ -20,6 +20,9 @@ brokers:
     management: { urls: 'https://mq', login: l, passcode_file: /p, tls: *tls }
   other: { urls: [stomp://other] }
   safe: { urls: [stomp://safe], acks: end-to-end }
+  to-q: { urls: [stomp://q] }
+  to-v: { urls: [stomp://v] }
+  to-d: { urls: [stomp://d] }
 agents:
   a:
     host: a
@@ -50,18 +53,19 @@ agents:
   w:
     host: w
     forward: { name: p, to: 'prometheus+https://p', proxy: &proxy { url: 'http://proxy:3128', login: l, passcode_file: /p } }
-    collect: { from: mq, proxy: *proxy }
+    collect: { from: to-v, proxy: *proxy }
   t: { host: t, aggregates: [{ match: a.*, every: 1m, outputs: { sum: b, max: c } }] }
-  e: { host: e, serve: true, collect: { from: mq }, forward: { name: g, to: 'graphite://g' } }
+  e: { host: e, serve: true, collect: { from: mq, shared_storage: true }, forward: { name: g, to: 'graphite://g' } }
   r: { host: r, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }, { rename: regex e, to: f }, { clean: g }, { sort_tags: h }, { tag: i, with: { j: k } }, { untag: l, names: m }], forward: { graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 } } }
   s: { host: s, forward: [{ name: g, to: 'graphite://g', match: regex ^a+ }, { name: h, to: ['graphite://h', 'graphite://i'] }] }
 consumers:
-  q: { from: mq, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB }, hold: { for: 1d } }
+  q: { from: to-q, rules: [{ keep: a }, { drop: b }, { rename: c, to: d }], graphite: { ring: [a:1:a, a:2:b, b:1:c], replicas: 2 }, spool: { max_size: 8GiB }, hold: { for: 1d } }
   c:
     graphite_web: *web
     host: c
     from: mq
     graphite: [g]
+    shared_storage: true
     login: l
     passcode_file: /p
     open: true
@@ -69,8 +73,8 @@ consumers:
     tls: { ca: /ca, cert: /c, key: /k, client_ca: /ca }
   x: { from: a, queue: /queue/b, graphite: g, login: of-x, passcode_file: /p }
   y: { from: a, queue: /queue/b, graphite: g, login: of-y, passcode_file: /p }
-  v: { host: v, from: mq, proxy: *proxy, to: { url: 'prometheus+https://p', proxy: *proxy } }
-  d: { from: mq, to: { url: 'prometheus+https://p', login: l, passcode_file: /p, tls: *tls } }
+  v: { host: v, from: to-v, proxy: *proxy, to: { url: 'prometheus+https://p', proxy: *proxy } }
+  d: { from: to-d, to: { url: 'prometheus+https://p', login: l, passcode_file: /p, tls: *tls } }
 ";
 
 /// Each row contains a key, its new value, and the prefix of an expected plan line. `~` removes the key. `nothing`
@@ -133,12 +137,12 @@ brokers.mq.urls | [stomp+tls://new] | Orphan mq: no node uses vhost / of mq:6161
 brokers.mq.urls | [stomp+tls://mq, stomp+tls://mq2] | Note (all): brokers.mq: a RabbitMQ cluster may lose
 brokers.mq.urls | ['stomp+tls://mq:9'] | Note a: the firewall must allow it to reach mq:9
 brokers.mq.vhost | v | Orphan mq: no node uses vhost / of mq:61614 any more
-brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload d
+brokers.mq.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload e
 brokers.mq.acks | end-to-end | Note mq: its users need access to the reply queues
 brokers.safe.verify_senders | true | Note safe: verifies senders
 agents.t.prefixes | a. | Refuse t: accepts only a.*
-brokers.mq.external | true | Reload d
-brokers.mq.prefer_first | true | Reload d
+brokers.mq.external | true | Reload e
+brokers.mq.prefer_first | true | Reload e
 brokers.mq.headers.{send,subscribe} | { x-queue-type: quorum } | Refuse mq: RabbitMQ rejects `headers`
 brokers.mq.management.urls | https://new | Reload (all)
 brokers.mq.management.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload (all)
@@ -217,10 +221,11 @@ agents.a.poll.1.prometheus | https://f | Note a: the metrics of the exporter htt
 agents.a.poll.1.job | j | Note a: the metrics of the exporter https://e:443/metrics get different names
 agents.a.poll.1.{login,passcode_file,tls.ca,tls.cert,tls.key} | /x | Reload a
 consumers.c.host | new | Note c: its host changes from c to new. If that is another machine, stop packetboat-consumer@c
-consumers.d.open | true | nothing
+consumers.d.{open,shared_storage} | true | nothing
+agents.b.collect.shared_storage | true | nothing
 consumers.d.from | other | Reroute other
 consumers.c.queue | /queue/b | Reroute mq
-consumers.c.graphite | h | Reroute c: metrics: now to h:2003
+consumers.c.graphite | h | Move c: Graphite moves from g:2003 to h:2003
 consumers.c.spread | by_name | Reload c
 consumers.c.connections | 9 | Reload c
 consumers.c.confirm | kernel | Note c: uses a weaker acknowledgement

@@ -414,8 +414,8 @@ agents:
   web: { host: web, open: true, listen: { stomp: 0.0.0.0:1 } }
   edge: { host: edge, forward: { to: hub } }
 consumers:
-  a: { from: eu, host: a, graphite: ['127.0.0.1:2003'] }
-  b: { from: eu, host: b, graphite: [g1, g2] }";
+  a: { from: eu, host: a, graphite: ['127.0.0.1:2003'], shared_storage: true }
+  b: { from: eu, host: b, graphite: [g1, g2], shared_storage: true }";
 
     #[test]
     fn both_spellings_of_a_broker_queue_reach_its_consumer() {

@@ -211,6 +211,7 @@ fn the_smallest_example_uses_the_defaults() {
         is_hold_explicit: false,
         negotiates_acks: true,
         leads_to_remote_write: false,
+        leads_only_to_remote_write: false,
         leads_only_to_graphite: false,
     };
 

@@ -179,7 +179,7 @@ impl SimulatedDeployment {
         let consumers = CONSUMERS
             .map(|name| {
                 format!(
-                    "{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'], {listen} {consumer_keys} }}",
+                    "{name}: {{ host: {name}, from: eu, graphite: ['127.0.0.1:{}'], shared_storage: true, {listen} {consumer_keys} }}",
                     port(name)
                 )
             })

@@ -138,9 +138,10 @@ fn a_ring_consumer_that_is_replaced_with_its_backlog_is_reported() {
         dead_shard.address(),
         mesh.file_path("c1")
     );
+    mesh.edit_topology("{ from: eu, ", "{ shared_storage: true, from: eu, ");
     mesh.edit_topology(
-        &format!("c1: {{ from: eu, graphite: ['{graphite}']"),
-        &format!("c1: {{ from: eu, graphite: {ring}"),
+        &format!("c1: {{ shared_storage: true, from: eu, graphite: ['{graphite}']"),
+        &format!("c1: {{ shared_storage: true, from: eu, graphite: {ring}"),
     );
 
     mesh.consumers[0].restart();

@@ -260,11 +260,13 @@ impl<'d> RoutingGraphBuilder<'d> {
         let queue = consumer.queue(self.drafts.queues)?;
         let from = self.find_vertex(source.name, queue)?;
 
-        let DatabaseUpstream::Graphite(graphite) = &consumer.model.as_ref()?.database else {
-            return None;
-        };
+        let servers = consumer
+            .databases
+            .iter()
+            .filter_map(|database| database.upstream.graphite());
+        let endpoints: Vec<_> = servers.flat_map(|graphite| graphite.endpoints.clone()).collect();
         let value = destination_config_value(&consumer.connection.section);
-        Some(self.listener_edges(from, &consumer.node, &graphite.endpoints, ListenProtocol::Graphite, value))
+        Some(self.listener_edges(from, &consumer.node, &endpoints, ListenProtocol::Graphite, value))
     }
 
     /// `None` if the node is unknown or an invalid agent.

@@ -31,7 +31,7 @@ pub(super) fn check_spool_dir_conflicts(agents: &[AgentConfigDraft<'_>]) {
     }
 }
 
-/// Reports a consumer with a ring whose spool directory belongs to another node on the same host. Nested directories
+/// Reports a consumer whose spool directory belongs to another node on the same host. Nested directories
 /// stay valid for consumers, because released versions run them.
 pub(super) fn check_consumer_spool_dirs(drafts: &MeshDraft<'_>) {
     let mut owners = HashMap::new();
@@ -47,7 +47,7 @@ pub(super) fn check_consumer_spool_dirs(drafts: &MeshDraft<'_>) {
         let Some(machine) = consumer.node.machine() else {
             continue;
         };
-        let Some((_, spool)) = &consumer.ring else { continue };
+        let Some(spool) = &consumer.spool else { continue };
 
         if let Some(owner) = owners.insert((machine.clone(), &spool.settings.dir), spool) {
             report_spool_dir_conflict(spool, owner, &machine);

@@ -11,6 +11,13 @@ use super::value::{ConfigCheckResult, ConfigValue};
 use super::{queues, tls};
 use crate::model::{LinkPacing, QueueSettings};
 
+pub(super) const SHARED_STORAGE: ConfigKeySpec = ConfigKeySpec::new(
+    "shared_storage",
+    ConfigValueType::Flag,
+    "Declares that this reader's databases share their storage with those of the queue's other readers, although their \
+     addresses differ, as behind relays. Each of these readers needs the key.",
+);
+
 const KEYS: &[ConfigKeySpec] = &[
     ConfigKeySpec::required("from", ConfigValueType::Text, "The agent or broker to fetch metrics from."),
     ConfigKeySpec::new(
@@ -30,6 +37,7 @@ const KEYS: &[ConfigKeySpec] = &[
     PREFER_FIRST,
     FRESH_FIRST,
     MAX_RATE,
+    SHARED_STORAGE,
 ];
 
 /// A node, a map, or a list of them.
@@ -62,6 +70,7 @@ impl<'c> CollectLinkDraft<'c> {
 
         let connection = ConnectionSettingsDraft::read(&section, tls::read_client_tls);
         let pacing = pacing::read_pacing(&section, None);
+        _ = section.read("shared_storage", ConfigValue::read_bool);
         Ok(CollectLinkDraft { from, name, queue, connection, pacing })
     }
 

@@ -1,7 +1,9 @@
-//! Parses consumers, which read from a broker or an agent and write to a database.
+//! Parses consumers, which read from a broker or an agent and write to databases.
 
-use std::sync::Arc;
+pub(crate) mod databases;
 
+use self::databases::ConsumerDatabase;
+use super::collects::SHARED_STORAGE;
 use super::connections::{ConnectionSettingsDraft, LOGIN, PASSCODE_FILE, PREFER_FIRST};
 use super::links::{LocatedNodeName, read_source_node};
 use super::listeners::{CONSUMER_KEYS, ListenerDrafts};
@@ -10,12 +12,9 @@ use super::pacing::{self, FRESH_FIRST, MAX_RATE};
 use super::proxies::PROXY;
 use super::section::{ConfigKeySpec, ConfigSection, ConfigValueType};
 use super::spools::{self, SpoolSettingsDraft};
-use super::value::{ConfigCheckResult, ConfigParseResult, ConfigValue, invalid_text_error, parse_error};
-use super::{addresses, graphite, graphite_web, prometheus, rules, tls};
-use crate::model::{
-    Consumer, DatabaseUpstream, Endpoint, HashRing, HoldRetention, HttpUrl, QueueSettings, StompUpstream,
-};
-use crate::names::escape_for_message;
+use super::value::{ConfigCheckResult, ConfigValue};
+use super::{graphite, graphite_web, prometheus, rules};
+use crate::model::{Consumer, HoldRetention, QueueSettings, StompUpstream};
 use crate::yaml::YamlNode;
 
 pub(crate) const KEYS: &[ConfigKeySpec] = &[
@@ -34,19 +33,23 @@ pub(crate) const KEYS: &[ConfigKeySpec] = &[
         "to",
         ConfigValueType::AnyOf(&[
             ConfigValueType::Text,
-            ConfigValueType::List(&ConfigValueType::Text),
             ConfigValueType::Map(prometheus::KEYS),
+            ConfigValueType::List(&ConfigValueType::AnyOf(&[
+                ConfigValueType::Text,
+                ConfigValueType::Map(prometheus::KEYS),
+            ])),
         ]),
-        "The database, instead of `graphite`: graphite://HOST:PORT or a list of those, \
-         prometheus+https://HOST/api/v1/write, or a map with a `url`.",
+        "The database: graphite://HOST:PORT, prometheus+https://HOST/api/v1/write, or a map with a `url`. In a list, or \
+         beside `graphite`, each database gets every metric.",
     ),
+    SHARED_STORAGE,
     graphite::SPREAD,
     graphite::CONNECTIONS,
     graphite::CONFIRM,
     ConfigKeySpec::new(
         "spool",
         ConfigValueType::Map(spools::KEYS),
-        "The disk queue for the shards of a `ring`.",
+        "The disk queue for several databases, or for the shards of a `ring`.",
     ),
     rules::RULES,
     ConfigKeySpec::new(
@@ -69,30 +72,24 @@ pub(crate) const KEYS: &[ConfigKeySpec] = &[
     nodes::OPEN,
     ConfigKeySpec::new("listen", ConfigValueType::Map(CONSUMER_KEYS), "The listeners. Default: none."),
     ConfigKeySpec {
-        description: "Retain the delivered metrics that no agent can replay, or `off`. Default: long enough for `replay_window`, and 6h with a `ring`.",
+        description: "Retain the delivered metrics that no agent can replay, or `off`. Default: long enough for `replay_window`, and 6h with a `spool`.",
         ..spools::HOLD
     },
     graphite::REPLAY_WINDOW,
     graphite_web::KEY,
 ];
 
-const GRAPHITE_URL_PREFIX: &str = "graphite://";
-const GRAPHITE_FIX: &str = "use a list such as [127.0.0.1:2003]";
-const TO_FIX: &str = "use graphite://HOST:PORT or prometheus+https://HOST/api/v1/write";
-
-/// Default number of connections to Graphite.
-const DEFAULT_GRAPHITE_CONNECTIONS: usize = 4;
-
 /// A consumer whose `from` is not resolved yet.
 pub(crate) struct ConsumerConfigDraft<'c> {
-    /// The consumer without its source node and queue. With a ring, the database lists the addresses of all shards.
-    /// `None` if the database is invalid.
+    /// The consumer with its first database, and without its source node and queue. `None` if a database is invalid.
     pub(crate) model: Option<Consumer>,
     pub(crate) node: NodeDraft<'c>,
     pub(crate) connection: ConnectionSettingsDraft<'c>,
     pub(crate) from: ConfigCheckResult<LocatedNodeName<'c>>,
-    /// Its ring, and the spool that a ring needs.
-    pub(crate) ring: Option<(Arc<HashRing>, SpoolSettingsDraft<'c>)>,
+    /// Empty if one of them is invalid.
+    pub(crate) databases: Vec<ConsumerDatabase>,
+    /// Set if it has several databases or a ring, so that it needs a backlog for each.
+    pub(crate) spool: Option<SpoolSettingsDraft<'c>>,
 }
 
 impl<'c> ConsumerConfigDraft<'c> {
@@ -102,27 +99,18 @@ impl<'c> ConsumerConfigDraft<'c> {
         let from =
             section.read_required("from", "specify the broker or agent to consume from", read_source_node);
 
-        let ring = read_ring_and_spool(&section, name);
-        let database = match &ring {
-            Ok(Some((ring, _))) => {
-                graphite::read_graphite_database(&section, ring.endpoints(), DEFAULT_GRAPHITE_CONNECTIONS)
-            }
-            Ok(None) => read_consumer_database(&section),
-            Err(_) => None,
-        };
+        let databases = databases::read_databases(&section).unwrap_or_default();
+        let spool = read_spool(&section, name);
+        let database = databases.first().map(|database| database.upstream.clone());
 
         let hold = match section.get("hold") {
             Some(value) => {
-                let spool = ring
-                    .as_ref()
-                    .ok()
-                    .and_then(Option::as_ref)
-                    .map(|(_, spool)| &spool.settings);
-                spools::read_hold(value, spool).unwrap_or(None)
+                spools::read_hold(value, spool.as_ref().map(|spool| &spool.settings)).unwrap_or(None)
             }
             None => database.as_ref().and_then(HoldRetention::for_automatic_replay),
         };
 
+        _ = section.read("shared_storage", ConfigValue::read_bool);
         let pacing = pacing::read_pacing(&section, database.as_ref());
         let mut connection = ConnectionSettingsDraft::read(&section, |_| node.client_tls());
         connection.is_tls_shared = match &node.listeners {
@@ -147,13 +135,7 @@ impl<'c> ConsumerConfigDraft<'c> {
             client_tls: node.client_tls().unwrap_or_default(),
         });
 
-        Ok(ConsumerConfigDraft {
-            model,
-            node,
-            connection,
-            from,
-            ring: ring.unwrap_or_default(),
-        })
+        Ok(ConsumerConfigDraft { model, node, connection, from, databases, spool })
     }
 
     /// The queue to consume, or `None` if the setting is invalid.
@@ -166,102 +148,16 @@ impl<'c> ConsumerConfigDraft<'c> {
     }
 }
 
-/// Parses the consumer's ring and its spool. `None` if the consumer has no ring.
-fn read_ring_and_spool<'c>(
-    section: &ConfigSection<'c>,
-    name: &str,
-) -> ConfigCheckResult<Option<(Arc<HashRing>, SpoolSettingsDraft<'c>)>> {
-    if let Some(value) = section.get("graphite")
-        && matches!(value.node(), YamlNode::Map(_))
-        && !section.has_key("to")
-    {
-        section.report_inapplicable_keys(&["spread"], "a ring");
-        let ring = graphite::read_ring(value);
-        let spool = SpoolSettingsDraft::read(section, name);
-        return Ok(Some((ring?, spool?)));
+/// Parses the `spool` of a consumer that needs one.
+fn read_spool<'c>(section: &ConfigSection<'c>, name: &str) -> Option<SpoolSettingsDraft<'c>> {
+    if databases::need_spool(section) {
+        return SpoolSettingsDraft::read(section, name).ok();
     }
 
     if let Some(spool) = section.get("spool") {
-        return Err(spool.report_error("has no effect without a `ring`", "remove the key"));
+        spool.report_error("has no effect with a single database that is not a `ring`", "remove the key");
     }
-    Ok(None)
-}
-
-/// Parses the database of a consumer without a ring, from either `graphite` or `to`.
-fn read_consumer_database(section: &ConfigSection<'_>) -> Option<DatabaseUpstream> {
-    let Some(to) = section.get("to") else {
-        let fix = "use a list such as [127.0.0.1:2003], or specify the database under `to`";
-        let endpoints = section.read_required("graphite", fix, |value| {
-            value.read_each(GRAPHITE_FIX, |item| item.parse(parse_graphite_list_item))
-        });
-        return graphite::read_graphite_database(
-            section,
-            endpoints.unwrap_or_default(),
-            DEFAULT_GRAPHITE_CONNECTIONS,
-        );
-    };
-
-    if let Some(value) = section.get("graphite") {
-        value.report_error("cannot be combined with `to`", "remove the key");
-    }
-
-    let is_graphite = match to.node() {
-        // Only Graphite supports a list of addresses.
-        YamlNode::List(_) => true,
-        YamlNode::Text(url) => url.starts_with(GRAPHITE_URL_PREFIX),
-        _ => false,
-    };
-    if is_graphite {
-        let endpoints = to.read_each(GRAPHITE_FIX, |item| item.parse(parse_graphite_url));
-        return graphite::read_graphite_database(
-            section,
-            endpoints.unwrap_or_default(),
-            DEFAULT_GRAPHITE_CONNECTIONS,
-        );
-    }
-
-    let settings = ConfigSection::parse_with_shorthand(to, prometheus::KEYS).ok()?;
-    let url = settings.read_required("url", "use prometheus+https://HOST/api/v1/write", |value| {
-        value.parse(require_remote_write_url)
-    });
-    let connection = ConnectionSettingsDraft::read(&settings, tls::read_client_tls);
-    let database = prometheus::read_remote_write_database(&connection, url.ok())?;
-
-    section.report_inapplicable_keys(
-        &["spread", "connections", "confirm", "replay_window", "graphite_web", "fresh_first"],
-        "Prometheus remote write",
-    );
-    Some(database)
-}
-
-/// An address under `graphite`.
-fn parse_graphite_list_item(text: &str) -> ConfigParseResult<Endpoint> {
-    match prometheus::parse_remote_write_url(text) {
-        Ok(Some(_)) => parse_error("is a remote write URL, not a Graphite address", "move it to `to`"),
-        _ => addresses::parse_graphite_address(text),
-    }
-}
-
-/// Parses a Graphite address under `to`. As on a link, the scheme is required.
-fn parse_graphite_url(text: &str) -> ConfigParseResult<Endpoint> {
-    match addresses::split_scheme(text)? {
-        Some(("graphite", _)) => addresses::parse_graphite_address(text),
-        _ => invalid_text_error(
-            text,
-            "cannot be in a list",
-            "list only addresses like graphite://HOST:PORT, or use a single address without brackets",
-        ),
-    }
-}
-
-fn require_remote_write_url(text: &str) -> ConfigParseResult<HttpUrl> {
-    match prometheus::parse_remote_write_url(text)? {
-        Some(url) => Ok(url),
-        None if text.starts_with(GRAPHITE_URL_PREFIX) => {
-            parse_error("is only for remote write", format!("use `to: {}`", escape_for_message(text)))
-        }
-        None => invalid_text_error(text, "is not a valid database URL", TO_FIX),
-    }
+    None
 }
 
 #[cfg(test)]
@@ -326,13 +222,45 @@ mod tests {
         {
             assert_eq!(read(form), read("graphite: [g]"), "{form}");
         }
-        assert_eq!(read("to: ['graphite://g', 'graphite://[::1]:7']"), read("graphite: [g, '[::1]:7']"));
+    }
+
+    #[test]
+    fn a_consumer_with_several_databases_is_an_agent_with_a_link_to_each() {
+        let links = |databases: &str| {
+            let mesh = Topology::parse(&topology_yaml(&format!("from: eu, {databases}")))
+                .unwrap_or_else(|errors| panic!("{errors}"));
+            assert!(mesh.agents[0].is_consumer && mesh.agents[0].collect[0].pacing.fresh_first);
+
+            let links = mesh.agents[0].forward.iter();
+            Vec::from_iter(links.map(|link| format!("{} {}", link.name, link.pacing.fresh_first)))
+        };
+
+        for databases in [
+            "to: ['graphite://g.example', 'prometheus+http://[::1]:8428']",
+            "to: [{ url: 'prometheus+http://[::1]:8428' }, 'graphite://g.example'], confirm: kernel",
+            "graphite: [g.example, standby], to: 'prometheus+http://[::1]:8428'",
+        ] {
+            assert_eq!(links(databases), ["g_example_2003 true", "1_8428 false"], "{databases}");
+        }
+        assert_eq!(links("to: ['graphite://a', 'graphite://b']"), ["a_2003 true", "b_2003 true"]);
+        assert_eq!(
+            links("graphite: { ring: [a] }, to: 'prometheus+http://p'"),
+            ["graphite:a:2003 true", "p_80 false"]
+        );
+    }
+
+    #[test]
+    fn a_shared_setting_of_several_databases_has_one_error() {
+        check_consumer(
+            "from: eu, to: ['graphite://a', 'graphite://b'], confirm: x",
+            "line 4: consumers.c.confirm: `x` is not a valid value; use `half-close` or `kernel`",
+        );
     }
 
     #[test]
     fn a_misplaced_address_gets_its_remedy() {
         for (database, expected) in [
-            ("to: 'g:2003'", format!("to: `g:2003` is not a valid database URL; {}", super::TO_FIX)),
+            ("to: 'g:2003'", format!("to: `g:2003` is not a valid database URL; {}", super::databases::TO_FIX)),
             (
                 "to: { url: 'graphite://g' }",
                 "to.url: is only for remote write; use `to: graphite://g`".into(),
@@ -343,7 +271,8 @@ mod tests {
             ),
             (
                 "graphite: g, to: 'graphite://g'",
-                "graphite: cannot be combined with `to`; remove the key".into(),
+                "to: g:2003 is listed twice; remove the duplicate, or write to its tenants from an agent with `collect`"
+                    .into(),
             ),
         ] {
             check_consumer(&format!("from: eu, {database}"), &format!("line 4: consumers.c.{expected}"));

@@ -38,6 +38,10 @@ impl ConfigErrorCollector {
         Self { corrects_keys: true, ..Self::default() }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.errors.borrow().is_empty()
+    }
+
     pub(super) fn record(&self, error: RecordedConfigError) -> ReportedConfigError {
         self.errors.borrow_mut().push(error);
         ReportedConfigError(())
@@ -66,6 +70,7 @@ impl ConfigErrorCollector {
         mut coercion_errors: BTreeMap<usize, TopologyDiagnostic>,
     ) -> Vec<TopologyDiagnostic> {
         let mut first_paths = HashMap::new();
+        let mut reported = HashSet::new();
         let mut errors = Vec::new();
 
         for RecordedConfigError { mut diagnostic, source, missing_key, value_source } in
@@ -83,7 +88,11 @@ impl ConfigErrorCollector {
                 }
                 diagnostic.line = Some(source.line);
             }
-            errors.push(diagnostic);
+
+            // Each database of a consumer reads the settings that they share.
+            if reported.insert((diagnostic.line, diagnostic.to_string())) {
+                errors.push(diagnostic);
+            }
         }
 
         errors.extend(coercion_errors.into_values());

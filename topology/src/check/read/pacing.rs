@@ -30,11 +30,7 @@ pub(crate) fn read_pacing(section: &ConfigSection<'_>, database: Option<&Databas
         is_rate_explicit: max_rate.is_some(),
     };
 
-    if database.is_some_and(DatabaseUpstream::requires_ordered_samples) {
-        pacing.with_strict_order()
-    } else {
-        pacing
-    }
+    database.map_or(pacing, |database| pacing.for_database(database))
 }
 
 #[cfg(test)]

@@ -168,7 +168,7 @@ mod tests {
     fn a_consumer_has_one_proxy_for_its_source_and_one_for_its_database() {
         let text = "mesh: m\nbrokers: { eu: { urls: [stomp://mq] } }\nconsumers:
   c: { from: eu, proxy: 'http://in:1', to: { url: 'prometheus+https://db', proxy: 'http://out:1' } }
-  g: { from: eu, proxy: 'http://in:1', graphite: g }";
+  g: { from: eu, queue: /queue/g, proxy: 'http://in:1', graphite: g }";
         let mesh = Topology::parse(text).unwrap_or_else(|errors| panic!("{errors}"));
 
         let connections: Vec<_> = mesh

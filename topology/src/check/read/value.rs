@@ -67,7 +67,7 @@ impl From<UnlocatedConfigError> for String {
 pub(crate) struct ConfigValue<'c> {
     located_node: &'c LocatedYamlNode,
     path: String,
-    pub(super) collector: &'c ConfigErrorCollector,
+    pub(in crate::check) collector: &'c ConfigErrorCollector,
 }
 
 impl<'c> ConfigValue<'c> {

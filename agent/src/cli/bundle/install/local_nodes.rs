@@ -148,7 +148,7 @@ impl<'m> LocalNodes<'m> {
         new_mesh: &Mesh,
         allow_loss: bool,
     ) -> Result<()> {
-        use TopologyChangeEffect::{Filter, Note, Reroute};
+        use TopologyChangeEffect::{Filter, Move, Note, Reroute};
 
         let plan = match old_mesh {
             Some(old_mesh) => plan_changes(old_mesh, new_mesh),
@@ -168,7 +168,7 @@ impl<'m> LocalNodes<'m> {
             }
 
             may_lose_metrics |= effect.may_lose_metrics();
-            if effect.may_lose_metrics() || matches!(effect, Filter | Reroute | Note) {
+            if effect.may_lose_metrics() || matches!(effect, Filter | Reroute | Move | Note) {
                 report(format_args!("{effect:7}  {name}  {description}"));
             }
         }

@@ -5,7 +5,7 @@
 #
 #   check     changes nothing. It prints `version:`, `package:` if the package would be installed, `unhealthy:` for each
 #             failing node, and a line that begins with `would` for each pending change
-#   upgrade   installs the package, and waits until the nodes are healthy
+#   upgrade   installs the package, and the bundles if it rejects the old topology. Then it waits until the nodes are healthy
 #   set-up    installs the package and the bundles
 #   install   installs the bundles
 set -eu
@@ -77,8 +77,9 @@ check_package() {
         echo "package: $new_version"
     fi
 
-    if [ "$version" != none ]; then
-        "$new_binary" bundle health 2>&1 | sed 's/^\(packetboat: \)\{0,1\}/unhealthy: /'
+    # The new release may reject the installed topology, which `upgrade` then replaces.
+    if [ "$version" != none ] && ! "$new_binary" bundle health >/dev/null 2>&1; then
+        packetboat bundle health 2>&1 | sed 's/^\(packetboat: \)\{0,1\}/unhealthy: /'
     fi
 }
 
@@ -103,6 +104,7 @@ case $kind:$action in
     nodes:check) check_nodes "$@" ;;
     nodes:upgrade)
         install_package
+        packetboat topology check /etc/packetboat/topology.yaml >/dev/null 2>&1 || packetboat bundle install "$@"
         case " $* " in
             *' --ignore-connection-errors '*) packetboat bundle health --wait --ignore-connection-errors ;;
             *) packetboat bundle health --wait ;;

@@ -34,7 +34,6 @@ pub(crate) mod watermark_updater;
 
 use rustix::fs::Mode;
 use rustix::process::umask;
-use status::carbon::RecentCarbonDrops;
 use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
@@ -303,7 +302,7 @@ impl RunningNode {
 
         let updater = WatermarkUpdater::new(&self.context, monitor.clone());
         tasks.spawn("the watermark updater", |stop| {
-            updater.run(spool_dir.clone(), saved_watermarks, self.peer_query_config.subscribe(), stop)
+            updater.run(spool_dir.clone(), saved_watermarks, self.context.peer_query_config.subscribe(), stop)
         });
 
         if self.setup.is_agent() {
@@ -316,30 +315,6 @@ impl RunningNode {
                     .await
             });
         }
-
-        let carbon = monitor.carbon_monitor().clone();
-        let context = self.context.clone();
-        let query_config = self.peer_query_config.subscribe();
-        tasks.spawn_cancellable("the carbon counters", async move {
-            let find_long_names =
-                || long_names::find_long_names(&context.intake, &context.delivery.watermarks, &query_config);
-            let list_drops = |drops: &RecentCarbonDrops| {
-                if let Some(cause) = drops.unreplayed_cause() {
-                    let replays = &context.delivery.replays;
-                    let now = context.clock.now();
-                    replays.list_carbon_drops(
-                        &drops.instance_list(),
-                        cause,
-                        &drops.describe(),
-                        drops.range(),
-                        now,
-                    );
-                }
-            };
-            carbon
-                .poll_forever(context.clock.clone(), find_long_names, list_drops)
-                .await
-        });
 
         let control_context = ControlSocketContext {
             spool,

@@ -7,6 +7,7 @@
 pub mod batch;
 mod clock;
 pub mod connect;
+mod database_tag;
 pub mod durable_file;
 mod duration;
 pub mod endpoints;
@@ -34,6 +35,7 @@ pub use batch::{
 };
 pub use clock::{Clock, ClockOffset, ClockReading, SteadyTime, TimeRange, WallTime};
 pub use connect::TcpOrTlsStream;
+pub use database_tag::DatabaseTag;
 pub use duration::RoundedDuration;
 pub use log_throttle::LogThrottle;
 pub use pump::{Connect, LATE_AGE, LinkObserver, LinkState, LinkStatus, LinkWatch, PumpExit};

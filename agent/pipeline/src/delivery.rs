@@ -36,7 +36,11 @@ pub use self::acks::receiver::AckReplyHandler;
 pub use self::acks::reply::{AckReply, private_queue_remedy, reply_queue_remedy, subscribe_to_replies};
 pub use self::acks::{AckTracker, AcksView, ReplyQueueDirection, ReplyQueueRejection};
 use self::carbon_cache::CarbonCacheTracker;
-pub use self::carbon_cache::relays::{RELAY_DROP_COUNTERS, RelayDropCounter};
+pub use self::carbon_cache::drops::{
+    CarbonCounterGap, CarbonDropStatus, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD,
+    check_graphite_web,
+};
+pub use self::carbon_cache::long_names::LongNameReport;
 pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeries};
 pub use self::carbon_cache::{CarbonCacheFollower, ShortReplayWindow};
 pub use self::read_only::ReadOnlyDelivery;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forwarder::DatabaseTag;
 use forwarder::humanize::ShellWord;
 use topology::model::{HoldRetention, LinkFilter, OverflowPolicy, RingShard, ShardLinkName};
 
@@ -62,6 +63,23 @@ impl SpoolConfig {
             .unwrap_or(0)
     }
 
+    /// The links of `link_set` that get a replay for `database`. A competing reader may know that database under another
+    /// name, in which case all databases of its kind get the replay.
+    pub(super) fn links_for_replay(&self, link_set: usize, database: DatabaseTag) -> Vec<LinkIndex> {
+        let is_known = self.links.iter().any(|link| link.database == Some(database));
+        let is_selected = |tag: DatabaseTag| {
+            if is_known {
+                tag == database
+            } else {
+                tag.is_graphite() == database.is_graphite()
+            }
+        };
+
+        let mut links = self.link_sets[link_set].links.clone();
+        links.retain(|&link| self.links[link].database.is_some_and(is_selected));
+        links
+    }
+
     /// The name of the queue that `link` carries.
     pub(super) fn queue_name(&self, link: LinkIndex) -> &str {
         let link_set = self.link_sets.get(self.first_link_set_containing(link));
@@ -118,6 +136,8 @@ pub struct SpoolLinkConfig {
     pub name: String,
     /// The comma-separated nodes that may receive its batches. Empty for a database.
     pub downstream_nodes: String,
+    /// Its database, if it writes to one.
+    pub database: Option<DatabaseTag>,
     /// The sequence that numbers its batches. All links in a set use the same sequence.
     pub sequence: u8,
     /// Selects the metrics that it carries. Subscribers use the default.

@@ -7,7 +7,7 @@ mod newest_values;
 pub(super) mod records;
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ pub(super) struct SpoolMaintenanceState {
     pub(super) was_wal_corrupt: bool,
     pub(super) overflow_updated_at: Option<Instant>,
     /// See [`Spool::suspend_hold_expiry`].
-    pub(super) links_without_hold_expiry: Vec<String>,
+    pub(super) held_since_by_link: BTreeMap<String, WallTime>,
 }
 
 impl SpoolMaintenanceState {
@@ -547,22 +547,19 @@ impl Spool {
             return Ok(WallTime::MAX);
         }
 
-        if let Some(index) = SpoolLink::index_of(&self.links, link)
-            && self
-                .maintenance
-                .links_without_hold_expiry
-                .contains(&self.config.links[index].name)
-        {
-            return Ok(WallTime::MIN);
-        }
-
         // Batches from before a clock jump may be newer than they appear.
         if let Some(jumped_at) = self.maintenance.clock_jumped_at
             && now.steady().since(jumped_at) < hold_time
         {
             return Ok(WallTime::MIN);
         }
-        Ok(now.wall - hold_time)
+
+        let held_since = SpoolLink::index_of(&self.links, link).and_then(|index| {
+            self.maintenance
+                .held_since_by_link
+                .get(&self.config.links[index].name)
+        });
+        Ok((now.wall - hold_time).min(held_since.copied().unwrap_or(WallTime::MAX)))
     }
 
     /// The disk's free space once the file has returned its free pages.

@@ -35,6 +35,7 @@ pub(crate) mod queue;
 pub(crate) mod request;
 mod slice;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
@@ -83,9 +84,10 @@ impl Spool {
         Some(self.in_memory.replays.counters(self.links[index].id))
     }
 
-    /// Names the links whose held batches must not expire for now, because a replay request may be on its way.
-    pub fn suspend_hold_expiry(&mut self, links: Vec<String>) {
-        self.maintenance.links_without_hold_expiry = links;
+    /// Sets, by link name, the confirmation time from which on held batches must not expire, because a replay request may
+    /// be on its way.
+    pub fn suspend_hold_expiry(&mut self, held_since: BTreeMap<String, WallTime>) {
+        self.maintenance.held_since_by_link = held_since;
     }
 
     /// The held batches that replays need. New metrics take precedence, so the pins do not apply while the disk or the
@@ -172,7 +174,7 @@ impl Spool {
         }
     }
 
-    /// Starts a pass for the waiting requests, once the link has delivered what it had accepted before them.
+    /// Starts a pass for the oldest requests with the same database, once the link has delivered what it had accepted before them.
     fn start_pass_if_due(&mut self, link: LinkRowId, now: WallTime) -> Result<bool, SpoolError> {
         let LinkReplays { waiting, last_inherited_batch, .. } = self.in_memory.replays.link_mut(link);
         let Some(oldest) = waiting.first() else {
@@ -193,8 +195,15 @@ impl Spool {
         }
 
         let replays = self.in_memory.replays.link_mut(link);
-        let pass = ReplayPass::new(&self.db, &replays.waiting, replays.counters.requested)?;
-        replays.waiting.clear();
+        let database = replays.waiting[0].selection.database;
+        let requests = replays
+            .waiting
+            .iter()
+            .take_while(|request| request.selection.database == database);
+        let count = requests.count();
+
+        let pass = ReplayPass::new(&self.db, &replays.waiting[..count], database)?;
+        replays.waiting.drain(..count);
         replays.put_pass(pass);
         Ok(true)
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use forwarder::source::subscription::ReceivedMessageInfo;
 use forwarder::wire::SendSeq;
-use forwarder::{Batch, BatchOrigin, BatchPart, Epoch, Lane, TimeRange, WallTime};
+use forwarder::{Batch, BatchOrigin, BatchPart, DatabaseTag, Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
 
 use crate::ids::BatchDeliveryState::{self, Held, Queued};
@@ -304,6 +304,11 @@ impl<'a> SpoolTransaction<'a> {
 
         let first_row = self.effects.next_id;
         match &peer_batch.stored_as {
+            _ if let Some(database) = DatabaseTag::from_epoch(global_id.epoch)
+                && self.config.links.iter().any(|link| link.database.is_some()) =>
+            {
+                self.append_replay_for_database(peer_batch, database)?;
+            }
             PeerBatchStorage::Unchanged(sealed) if arrival == DedupOutcome::New => {
                 let identity = BatchIdentity {
                     identity_id: QueueAndOriginTables::find_or_insert_identity(
@@ -325,6 +330,40 @@ impl<'a> SpoolTransaction<'a> {
 
         self.record_arrival_lane(first_row, peer_batch.lane);
         Ok(PeerBatchOutcome::New)
+    }
+
+    /// Like [`Self::append_renumbered`], only for the links to `database`. Invalid lines became dead letters when they
+    /// first arrived.
+    fn append_replay_for_database(
+        &mut self,
+        peer_batch: &PeerBatch,
+        database: DatabaseTag,
+    ) -> Result<(), rusqlite::Error> {
+        let PeerBatch { id, hops, lane, .. } = peer_batch;
+        self.seq_records.add(SeqSetName::Renumbered, id.epoch, [id.seq]);
+        let original_id = id.to_string();
+
+        // The cache would offer a batch to all links of its link set.
+        self.effects.batches_to_cache = None;
+        for sealed in peer_batch.sealed_batches().iter().filter(|sealed| sealed.lines > 0) {
+            let links = self.config.links_for_replay(sealed.link_set, database);
+            if links.is_empty() {
+                continue;
+            }
+
+            if sealed.is_to_be_joined {
+                self.pending_shard_lines.append_batch_lines(sealed);
+                continue;
+            }
+            let identity = BatchIdentity {
+                hops: Some(hops),
+                original_id: Some(&original_id),
+                lane: *lane,
+                ..self.allocate_own_seq(sealed.link_set)?
+            };
+            self.append_and_count(&links, sealed, identity)?;
+        }
+        Ok(())
     }
 
     /// Appends the lines of `peer_batch` under this node's sequence numbers.
@@ -457,11 +496,20 @@ impl<'a> SpoolTransaction<'a> {
         sealed: &SealedBatch,
         identity: BatchIdentity<'_>,
     ) -> Result<(), rusqlite::Error> {
+        self.append_and_count(&self.config.link_sets[sealed.link_set].links, sealed, identity)
+    }
+
+    /// Like [`Self::append_batch`], for these `links`.
+    fn append_and_count(
+        &mut self,
+        links: &[LinkIndex],
+        sealed: &SealedBatch,
+        identity: BatchIdentity<'_>,
+    ) -> Result<(), rusqlite::Error> {
         let accepted = BatchTotals { lines: sealed.original_lines.into(), ..sealed.totals() };
         self.tallies
             .add(LinkRowId::NODE, &identity.origin, TallyAccount::Accepted, accepted);
 
-        let links = &self.config.link_sets[sealed.link_set].links;
         for &link in links {
             *self.effects.ingested_bytes.entry(link).or_default() += accepted.estimated_file_bytes();
         }

@@ -36,8 +36,8 @@ pub(super) struct RunNodeArguments {
 pub(super) struct ConsumerArguments {
     #[command(flatten)]
     node: RunNodeArguments,
-    /// The consumer's directory, with its dead letters, its own copies of metrics and its state files; defaults to
-    /// /var/lib/packetboat/NAME
+    /// The consumer's directory, with its dead letters, its own copies of metrics and its state files, or with its spool
+    /// unless the topology sets spool.dir; defaults to /var/lib/packetboat/NAME
     #[arg(long, value_name = "DIR", env = "STATE_DIRECTORY")]
     dead_letters: Option<PathBuf>,
 }
@@ -65,27 +65,32 @@ pub(super) fn run_agent(
 pub(super) fn run_consumer(arguments: &ConsumerArguments) -> Result<(), CliError> {
     let RunNodeArguments { name, topology, check } = &arguments.node;
     let (mesh, fingerprint) = load_topology_with_fingerprint(topology)?;
-    if mesh.agent(name).is_ok_and(|agent| agent.is_consumer) {
-        drop(mesh);
-        return run_agent(&arguments.node);
-    }
-
-    let dir = arguments
-        .dead_letters
-        .clone()
-        .unwrap_or_else(|| Path::new(STATE_ROOT_DIR).join(name));
-    let setup = NodeSetup::for_consumer(&mesh, name, dir)
-        .map_err(|error| CliError::no_such_node(topology, &error))?;
+    let default_dir = Path::new(STATE_ROOT_DIR).join(name);
+    let dir = arguments.dead_letters.as_ref().unwrap_or(&default_dir);
+    let has_spool = mesh.agent(name).is_ok_and(|agent| agent.is_consumer);
+    let setup = if !has_spool {
+        NodeSetup::for_consumer(&mesh, name, dir.clone())
+    } else if spool::has_database(&default_dir) {
+        // That spool may have a backlog.
+        NodeSetup::for_agent(&mesh, name)
+    } else {
+        NodeSetup::for_agent(&mesh, name).map(|setup| setup.with_default_dir_replaced(&default_dir, dir))
+    };
+    let setup = setup.map_err(|error| CliError::no_such_node(topology, &error))?;
     drop(mesh);
     if *check {
         return Ok(block_on(node::check_startup(setup))??);
     }
 
     tracing::info!("packetboat {RELEASE}");
-    // A consumer does all its work in one task. A multi-threaded runtime would move that task between threads, and the
-    // allocator does not reuse memory freed by one thread for the others.
-    run_node(setup, topology, fingerprint, Builder::new_current_thread())
-        .with_context(|| format!("consumer {name}"))?;
+    // A consumer without a spool does all its work in one task. A multi-threaded runtime would move that task between
+    // threads, and the allocator does not reuse memory freed by one thread for the others.
+    let runtime = if has_spool {
+        agent_runtime_builder()
+    } else {
+        Builder::new_current_thread()
+    };
+    run_node(setup, topology, fingerprint, runtime).with_context(|| format!("consumer {name}"))?;
     Ok(())
 }
 

@@ -12,12 +12,12 @@ use pipeline::delivery::{ReplayRequestProgress, ReplaySourceProgress, ReplaySour
 use status::NodeStatus;
 use status::losses::format_date_time;
 use tokio::time::{Instant, sleep};
-use topology::model::AgentOrConsumer;
+use topology::model::{AgentOrConsumer, is_same_or_parent_link};
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry};
 use crate::cli::local_node::{find_local_nodes, node_dir};
 use crate::cli::query::block_on;
-use crate::cli::replay_range::{ReplayRangeArguments, describe_replay_range, warn_and_wait_if_old};
+use crate::cli::replay_range::{ReplayRangeArguments, describe_replay_range};
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
 use crate::node::control::ControlRequest;
 
@@ -34,6 +34,9 @@ pub(super) struct ReplayArguments {
     /// Ask only this agent
     #[arg(long, value_name = "NAME")]
     site: Option<String>,
+    /// Write only to this database, given by its link name, URL or address, as in vm.example.com:8428
+    #[arg(long, value_name = "DATABASE")]
+    database: Option<String>,
     /// Fail if the replay is not delivered within this time, such as 10m; the replay continues
     #[arg(long, value_name = "DURATION", value_parser = topology::mistyped::parse_duration)]
     timeout: Option<Duration>,
@@ -55,15 +58,22 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
     if !may_agent_be_running(&dir) {
         return Err(anyhow!("no node is running with the directory {}; start it first", dir.display()).into());
     }
-    let is_dry_run = false;
-    warn_and_wait_if_old(period.first, now, is_dry_run)?;
 
-    let request = ControlRequest::Replay {
-        first_ms: period.first,
-        last_ms: period.last,
-        site: arguments.site.clone(),
-    };
     block_on(async {
+        let status = query_agent_with_retry(&dir, &ControlRequest::Status).await?;
+        let database = arguments.database.as_deref();
+        let link = database
+            .map(|database| find_database_link(&status, database))
+            .transpose()?;
+        arguments
+            .range
+            .ensure_rollups_are_safe(Some(&status), link.as_deref(), now)?;
+
+        let (first_ms, last_ms, site) = (period.first, period.last, arguments.site.clone());
+        let request = match link {
+            Some(link) => ControlRequest::ReplayToDatabase { first_ms, last_ms, site, link },
+            None => ControlRequest::Replay { first_ms, last_ms, site },
+        };
         let id = query_agent_with_retry(&dir, &request).await?;
         writeln!(wrap::stdout(), "{}", describe_replay_range(period))?;
 
@@ -111,6 +121,41 @@ impl ReplayArguments {
             }
         };
         Err(error.into())
+    }
+}
+
+/// The name of the link that the argument of `--database` selects.
+fn find_database_link(status: &NodeStatus, database: &str) -> Result<String> {
+    let without_scheme = database.split_once("://").map_or(database, |(_, rest)| rest);
+    let authority = without_scheme.split('/').next().unwrap_or_default();
+    let is_selected =
+        |address: &String| address == authority || address.starts_with(&format!("{authority}:"));
+
+    let mut choices = Vec::new();
+    let mut selected_links = Vec::new();
+    for link in &status.links {
+        let Some(next_hop) = link.next_hops.iter().find(|next_hop| next_hop.is_database()) else {
+            continue;
+        };
+        if is_same_or_parent_link(database, &link.name) {
+            return Ok(database.to_owned());
+        }
+        if next_hop.addresses.iter().any(is_selected) {
+            selected_links.push(&link.name);
+        }
+        choices.push(format!("{} ({})", link.name, next_hop.addresses.join(", ")));
+    }
+
+    match selected_links[..] {
+        [link] => Ok(link.clone()),
+        _ if choices.is_empty() => {
+            bail!("{} writes to no database; run this command on a consumer", status.name)
+        }
+        _ => bail!(
+            "{database:?} does not select one database of {}; use one of {}",
+            status.name,
+            choices.join(", ")
+        ),
     }
 }
 
@@ -167,7 +212,8 @@ fn describe_progress(source: &ReplaySourceProgress) -> String {
     };
     if source.state == ReplaySourceState::Partial && source.rejected > 0 {
         details += &format!(
-            ": up to {} of {metrics} were rejected; see `packetboat spool dead-letters` on the consumers",
+            ": up to {} of {metrics} were rejected; see `packetboat spool dead-letters` on the consumers, and check that \
+             all of them have the same databases",
             format_thousands(source.rejected)
         );
     }

@@ -1,21 +1,18 @@
 //! The time range of `packetboat replay` and `packetboat spool replay`.
 
-use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use forwarder::{RoundedDuration, TimeRange, WallTime};
-use tokio::time::sleep;
+use status::NodeStatus;
+use status::next_hop::NextHopDetails;
+use topology::model::is_same_or_parent_link;
 
-use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::query::block_on;
 use crate::cli::time_argument::{TimeArgument, describe_time_range, parse_time_argument, time_range};
 
-/// A replay that goes back further may reach beyond whisper's finest archive.
+/// A replay that goes back further may come close to the end of whisper's finest archive.
 const OLD_REPLAY_AGE: Duration = Duration::from_secs(4 * 3600);
-/// How long an operator at a terminal has to cancel an old replay.
-const OLD_REPLAY_START_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(super) struct ReplayRangeArguments {
@@ -26,12 +23,35 @@ pub(super) struct ReplayRangeArguments {
     /// Replay metrics that were delivered up to and including this minute or second; defaults to now
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_time_argument)]
     to: Option<TimeArgument>,
+    /// Go back more than four hours, even if that may overwrite correct rollups in Graphite
+    #[arg(long)]
+    allow_loss: bool,
 }
 
 impl ReplayRangeArguments {
     pub(super) fn to_time_range(&self, now: WallTime) -> Result<TimeRange> {
         let range = time_range(self.from, self.to, now)?;
         Ok(TimeRange { last: range.last.min(now), ..range })
+    }
+
+    /// Fails if a replay on `link`, or else on all links, could damage rollups. `status` is `None` if the node is stopped.
+    pub(super) fn ensure_rollups_are_safe(
+        &self,
+        status: Option<&NodeStatus>,
+        link: Option<&str>,
+        now: WallTime,
+    ) -> Result<()> {
+        let age = now.since(self.to_time_range(now)?.first);
+        ensure!(
+            self.allow_loss
+                || age <= OLD_REPLAY_AGE
+                || status.is_some_and(|status| !may_reach_graphite(status, link)),
+            "this replay goes back {}. In Graphite, points that are near or beyond the end of the finest archive overwrite \
+             correct rollups. Choose a later --from, or add --allow-loss if the first retention in storage-schemas.conf is \
+             well above that",
+            RoundedDuration(age)
+        );
+        Ok(())
     }
 }
 
@@ -40,25 +60,18 @@ pub(super) fn describe_replay_range(range: TimeRange) -> String {
     format!("selecting by delivery time, not by timestamp: {}", describe_time_range(range))
 }
 
-/// Warns if a replay could damage rollups.
-pub(super) fn warn_and_wait_if_old(from: WallTime, now: WallTime, is_dry_run: bool) -> Result<()> {
-    if now.since(from) <= OLD_REPLAY_AGE {
-        return Ok(());
+/// The copies that a consumer holds have no link of their own, so a name that matches no link stands for all.
+fn may_reach_graphite(status: &NodeStatus, selected_link: Option<&str>) -> bool {
+    let mut links = Vec::from_iter(&status.links);
+    let is_selected =
+        |name: &str| selected_link.is_some_and(|selected| is_same_or_parent_link(selected, name));
+    if links.iter().any(|link| is_selected(&link.name)) {
+        links.retain(|link| is_selected(&link.name));
     }
-
-    let mut out = PipeTolerantWriter(io::stderr());
-    writeln!(
-        out,
-        "warning: this replay goes back {}. In Graphite, points that are older than the finest archive overwrite correct \
-         rollups; check the first retention in storage-schemas.conf",
-        RoundedDuration(now.since(from))
-    )?;
-
-    if io::stderr().is_terminal() && !is_dry_run {
-        writeln!(out, "starting in {}; press Ctrl-C to cancel", RoundedDuration(OLD_REPLAY_START_DELAY))?;
-        block_on(async { sleep(OLD_REPLAY_START_DELAY).await })?;
-    }
-    Ok(())
+    links
+        .iter()
+        .flat_map(|link| &link.next_hops)
+        .any(NextHopDetails::may_lead_to_graphite)
 }
 
 #[cfg(test)]
@@ -72,6 +85,7 @@ mod tests {
             ReplayRangeArguments {
                 from: TimeArgument::parse(from, now).unwrap(),
                 to: TimeArgument::parse("2999-01-02", now),
+                allow_loss: false,
             }
             .to_time_range(now)
         };

@@ -8,9 +8,11 @@ use pipeline::delivery::DeliveryTrackers;
 use pipeline::ingest::Intake;
 use pipeline::peers::PeerTracker;
 use spool::SpoolHandle;
+use tokio::sync::watch;
 
 use crate::node::admin::AdminStateStore;
 use crate::node::auth::ListenerAuth;
+use crate::node::competitor_query::CompetitorQueryConfig;
 
 /// The node components that all jobs share.
 #[derive(Clone)]
@@ -24,4 +26,5 @@ pub(crate) struct NodeContext {
     pub(crate) delivery: DeliveryTrackers,
     pub(super) auth: ListenerAuth,
     pub(super) admin_state: AdminStateStore,
+    pub(super) peer_query_config: watch::Sender<CompetitorQueryConfig>,
 }

@@ -66,6 +66,8 @@ pub(crate) enum ControlRequest {
     Tap,
     /// Replay a time range from one site or from all. The response is the ID of the replay in the status.
     Replay { first_ms: WallTime, last_ms: WallTime, site: Option<String> },
+    /// Like `Replay`, for the database of one link. It is a separate request, so that an older node refuses it.
+    ReplayToDatabase { first_ms: WallTime, last_ms: WallTime, site: Option<String>, link: String },
 }
 
 /// The agent components that request handlers need.
@@ -206,6 +208,11 @@ async fn handle_request(
         format!("the agent runs a different version and does not support this command: {error}")
     })?;
 
+    let start_replay = |first, last, site: Option<&str>, link: Option<&str>| {
+        context
+            .replays
+            .start_manual(TimeRange { first, last }, site, link, context.clock.now())
+    };
     let response = match request {
         ControlRequest::Admin(_) | ControlRequest::Tap
             if context.monitor.components().node.kind == NodeKind::Consumer =>
@@ -213,11 +220,10 @@ async fn handle_request(
             return Err("this directory belongs to a consumer, and the command is only for agents".to_owned());
         }
         ControlRequest::Replay { first_ms, last_ms, site } => {
-            let range = TimeRange { first: first_ms, last: last_ms };
-            let replay_id = context
-                .replays
-                .start_manual(range, site.as_deref(), context.clock.now())?;
-            serde_json::to_value(replay_id)
+            serde_json::to_value(start_replay(first_ms, last_ms, site.as_deref(), None)?)
+        }
+        ControlRequest::ReplayToDatabase { first_ms, last_ms, site, link } => {
+            serde_json::to_value(start_replay(first_ms, last_ms, site.as_deref(), Some(&link))?)
         }
         ControlRequest::Change(change) => serde_json::to_value(apply_spool_change(change, context).await?),
         ControlRequest::ListBatchesInBackoff => {

@@ -195,6 +195,7 @@ impl NodeJobRunner {
             delivery,
             auth,
             admin_state,
+            peer_query_config: _,
         } = node.clone();
         let mesh_name = setup.node.mesh.as_str();
         let node_name = setup.node.name.as_str();
@@ -277,7 +278,9 @@ impl NodeJobRunner {
                     delivery.carbon_caches,
                     delivery.replays,
                 );
-                tasks.spawn_cancellable(job_name, follower.run(graphite_web, clock));
+                let node = node.clone();
+                let find_long_names = move || super::long_names::find_long_names(node.clone());
+                tasks.spawn_cancellable(job_name, follower.run(graphite_web, clock, find_long_names));
             }
             NodeJobSpec::Poll(poll) => self.polls.start_poll(poll, context, &mut tasks),
             NodeJobSpec::SelfMetrics => {

@@ -2,23 +2,16 @@
 
 use forwarder::TimeRange;
 use line::RejectionReason;
-use pipeline::delivery::WatermarkTracker;
-use pipeline::ingest::Intake;
+use pipeline::delivery::LongNameReport;
 use status::NodeStatus;
-use status::carbon::long_names::LongNameReport;
-use tokio::sync::watch;
 
-use super::competitor_query::CompetitorQueryConfig;
+use super::context::NodeContext;
 
-pub(super) async fn find_long_names(
-    intake: &Intake,
-    watermarks: &WatermarkTracker,
-    config: &watch::Receiver<CompetitorQueryConfig>,
-) -> Vec<LongNameReport> {
-    let mut errors = intake.client_errors().current_errors();
+pub(super) async fn find_long_names(context: NodeContext) -> Vec<LongNameReport> {
+    let mut errors = context.intake.client_errors().current_errors();
 
-    let plan = watermarks.plan();
-    let client = config.borrow().create_client(&plan);
+    let plan = context.delivery.watermarks.plan();
+    let client = context.peer_query_config.borrow().create_client(&plan);
     let add_errors = |_: &_, response: Result<NodeStatus, _>| {
         if let Ok(status) = response {
             errors.extend(status.client_errors);

@@ -23,7 +23,6 @@ use topology::text::format_size;
 
 use super::admin::AdminStateStore;
 use super::auth::ListenerAuth;
-use super::competitor_query::CompetitorQueryConfig;
 use super::context::NodeContext;
 use super::environment::NodeEnvironment;
 use super::jobs::NodeJobRunner;
@@ -52,7 +51,6 @@ pub(crate) struct RunningNode {
     rules: Arc<NodeMetricRules>,
     pub(super) clients: ClientLimiter,
     survey_history: SurveyHistory,
-    pub(super) peer_query_config: watch::Sender<CompetitorQueryConfig>,
     /// When the current drain started.
     draining_since: Option<WallTime>,
 }
@@ -118,13 +116,13 @@ impl RunningNode {
                 delivery,
                 auth,
                 admin_state,
+                peer_query_config: watch::Sender::default(),
             },
             setup,
             rules,
             clients,
             monitor,
             survey_history: SurveyHistory::default(),
-            peer_query_config: watch::Sender::default(),
             draining_since,
         })
     }
@@ -153,7 +151,7 @@ impl RunningNode {
             stopped_at = heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;
         }
 
-        replays.reconfigure(self.setup.replay_plan.clone());
+        replays.reconfigure(self.setup.replay_plan.clone(), clock.now());
         let network = Arc::clone(&self.environment.graphite);
         replays
             .restore(DatabaseRecoveryHistory::load(&dir), watches, &*network, &clock)
@@ -244,10 +242,14 @@ impl RunningNode {
             .await;
         context.spool.set_draining(is_draining);
         context.intake.aggregator().lock().set_draining(is_draining);
-        context.delivery.replays.reconfigure(setup.replay_plan.clone());
+        context
+            .delivery
+            .replays
+            .reconfigure(setup.replay_plan.clone(), context.clock.now());
 
-        self.monitor.carbon_monitor().reconfigure(setup.graphite_webs());
-        self.peer_query_config.send_replace(setup.competitor_query_config());
+        context
+            .peer_query_config
+            .send_replace(setup.competitor_query_config());
         context
             .admin_state
             .clear_pauses_except(&setup.pausable_link_names())

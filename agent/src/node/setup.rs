@@ -2,7 +2,7 @@
 //! reload can simply compare two setups.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use spool::SpoolConfig;
 use status::{NodeKind, monitor};
 use topology::catch_up::{CatchUpPlan, PaceSettings};
 use topology::model::{
-    Agent, ClientLimits, Consumer, Endpoint, GraphiteWebSettings, ListenSettings, NodeMeshContext,
-    OtlpSettings, RosterMember, Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
+    Agent, ClientLimits, Consumer, Endpoint, ListenSettings, NodeMeshContext, OtlpSettings, RosterMember,
+    Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,
 };
 use topology::{Mesh, UnknownNodeError};
 
@@ -53,6 +53,8 @@ pub(crate) struct NodeSetup {
     pub(super) direct_endpoints: Vec<Endpoint>,
     /// The demo starts with a burst of new series, and its spools are meant to vanish.
     pub(crate) is_demo: bool,
+    /// The default directory of the spool, and the directory that replaces it.
+    dir_override: Option<(PathBuf, PathBuf)>,
 }
 
 impl NodeSetup {
@@ -93,6 +95,7 @@ impl NodeSetup {
                 .cloned()
                 .collect(),
             is_demo: false,
+            dir_override: None,
             spool: backlogs.spool_config(&mesh, agent),
             jobs,
             paces: catch_up.paces,
@@ -140,6 +143,7 @@ impl NodeSetup {
             commit_interval: None,
             direct_endpoints: Vec::new(),
             is_demo: false,
+            dir_override: None,
             watermark_plan: Arc::new(WatermarkPlan::for_consumer(&mesh, name, consumer_outlet(&consumer))),
             spool: consumer_spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
@@ -149,6 +153,17 @@ impl NodeSetup {
             paces: catch_up.paces,
             mesh,
         })
+    }
+
+    /// Keeps the spool in `dir`, unless the topology has another directory for it than `default_dir`.
+    pub(crate) fn with_default_dir_replaced(mut self, default_dir: &Path, dir: &Path) -> Self {
+        if self.spool.dir == default_dir {
+            self.spool.dir = dir.to_owned();
+        }
+        Self {
+            dir_override: Some((default_dir.to_owned(), dir.to_owned())),
+            ..self
+        }
     }
 
     pub(super) fn is_agent(&self) -> bool {
@@ -169,17 +184,6 @@ impl NodeSetup {
         self.own_roster_entry()?.host.as_deref()
     }
 
-    /// The distinct `graphite_web` settings of all links.
-    pub(super) fn graphite_webs(&self) -> Vec<GraphiteWebSettings> {
-        let mut webs = Vec::new();
-        for job in &self.jobs {
-            if let NodeJobSpec::FollowCarbonCache(carbon) = job {
-                webs.push(carbon.web.clone());
-            }
-        }
-        webs
-    }
-
     /// The settings for querying competing consumers.
     pub(super) fn competitor_query_config(&self) -> CompetitorQueryConfig {
         CompetitorQueryConfig {
@@ -191,11 +195,15 @@ impl NodeSetup {
     /// The setup of the same node in another `mesh`.
     pub(super) fn rebuild_from(&self, mesh: &Mesh) -> Result<Self, UnknownNodeError> {
         let name = &self.node.name;
-        if self.is_agent() {
-            Self::for_agent(mesh, name)
-        } else {
-            Self::for_consumer(mesh, name, self.spool.dir.clone())
+        if !self.is_agent() {
+            return Self::for_consumer(mesh, name, self.spool.dir.clone());
         }
+
+        let setup = Self::for_agent(mesh, name)?;
+        Ok(match &self.dir_override {
+            Some((default_dir, dir)) => setup.with_default_dir_replaced(default_dir, dir),
+            None => setup,
+        })
     }
 
     /// The jobs to run. A drain stops the jobs that ingest metrics.

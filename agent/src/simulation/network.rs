@@ -333,7 +333,6 @@ impl RenderApi for SimulatedNetwork {
         &'a self,
         _: &'a GraphiteWebSettings,
         _: &'a [String],
-        _: u32,
     ) -> BoxFuture<'a, anyhow::Result<Vec<RenderApiSeries>>> {
         let reports = self
             .state

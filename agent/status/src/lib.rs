@@ -4,7 +4,6 @@
 //! [`NodeStatus`] is the schema of `/status.json`. [`monitor`] fills it in, [`problems`] diagnoses it, and the CLI and
 //! the web UI display it. [`survey`] combines the status of all nodes.
 
-pub mod carbon;
 pub(crate) mod estimates;
 mod events;
 pub(crate) mod forecast;
@@ -45,14 +44,14 @@ use forwarder::pace::CatchUpLimit;
 use forwarder::{ClockReading, LinkState, LinkWatch, WallTime};
 use metrics::CertificateView;
 use pipeline::delivery::{
-    AcksView, AgentDowntime, GraphiteRestartRecord, ReplayRequestProgress, ShortReplayWindow, UnverifiedRange,
+    AcksView, AgentDowntime, CarbonDropStatus, GraphiteRestartRecord, ReplayRequestProgress,
+    ShortReplayWindow, UnverifiedRange,
 };
 use pipeline::ingest::{AggregationView, CardinalityView, RuleCollisionView, RuleMatchCountView};
 use pipeline::peers::PeerClockView;
 use serde::{Deserialize, Serialize};
 use spool::{LossEntry, Outage, SpoolReport};
 
-use crate::carbon::CarbonDropStatus;
 use crate::estimates::SpoolEstimate;
 use crate::forecast::SpoolForecast;
 use crate::health::PeerHealthReport;

@@ -27,7 +27,6 @@ use spool::{
 };
 use topology::model::Endpoint;
 
-use crate::carbon::CarbonMonitor;
 use crate::forecast::SpoolForecast;
 use crate::gauges::persistent::MetricsKeptAcrossScrapes;
 use crate::health::HealthReportScheduler;
@@ -53,7 +52,6 @@ struct NodeMonitorInner {
     peers: PeerTracker,
     delivery: ReadOnlyDelivery,
     persistent_metrics: MetricsKeptAcrossScrapes,
-    carbon: CarbonMonitor,
     components: Mutex<Arc<MonitoredComponents>>,
     state: Mutex<NodeMonitorState>,
     clock: Clock,
@@ -175,7 +173,6 @@ impl NodeMonitor {
         };
         Ok(Self(Arc::new(NodeMonitorInner {
             persistent_metrics: MetricsKeptAcrossScrapes::new(intake.metrics().registry())?,
-            carbon: CarbonMonitor::default(),
             intake,
             spool,
             clients,
@@ -201,11 +198,6 @@ impl NodeMonitor {
     /// Reports that the spool is on a file system of this type, which keeps its files only in memory.
     pub fn set_memory_file_system(&self, file_system: &'static str) {
         self.lock_state().memory_file_system = Some(file_system);
-    }
-
-    /// The monitor of carbon's own counters.
-    pub fn carbon_monitor(&self) -> &CarbonMonitor {
-        &self.0.carbon
     }
 
     /// Records the `lost_nodes` of a survey. The status lists them, so that `status -t` agrees with `/mesh`.

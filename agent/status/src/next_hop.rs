@@ -29,6 +29,12 @@ pub struct NextHopDetails {
     /// See [`Link::is_best_effort_copy`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_copy: bool,
+    /// Whether the link receives metrics from this node, instead of sending them there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_source: bool,
+    /// See [`Link::leads_only_to_remote_write`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) leads_only_to_remote_write: bool,
     /// Whether the link names its login in each message, as `verify_senders` requires.
     #[serde(skip)]
     pub(crate) sends_login: bool,
@@ -100,6 +106,16 @@ impl NextHopDetails {
         self.kind == NextHopKind::Broker
     }
 
+    /// Whether the next hop is a database.
+    pub fn is_database(&self) -> bool {
+        matches!(self.kind, NextHopKind::Graphite | NextHopKind::Prometheus)
+    }
+
+    /// Whether the metrics that the link sends there may end up in Graphite.
+    pub fn may_lead_to_graphite(&self) -> bool {
+        !self.is_source && !self.leads_only_to_remote_write && self.kind != NextHopKind::Prometheus
+    }
+
     /// The next hop of a forwarding link on `host`.
     pub fn from_link(link: &Link, host: Option<&str>) -> Self {
         let next_hop = match &link.upstream {
@@ -115,6 +131,7 @@ impl NextHopDetails {
             max_rate: link.pacing.max_rate,
             max_bits_per_second: link.max_bits_per_second,
             is_copy: link.is_best_effort_copy(),
+            leads_only_to_remote_write: link.leads_only_to_remote_write,
             database,
             is_uncompressed,
             ..next_hop
@@ -123,7 +140,10 @@ impl NextHopDetails {
 
     /// The node that an agent collects from.
     pub fn from_collect(collect: &CollectLink) -> Self {
-        Self::from_stomp_upstream(&collect.from, &collect.upstream)
+        Self {
+            is_source: true,
+            ..Self::from_stomp_upstream(&collect.from, &collect.upstream)
+        }
     }
 
     /// A consumer's database, and the node that it consumes from.
@@ -133,7 +153,10 @@ impl NextHopDetails {
                 max_rate: consumer.pacing.max_rate,
                 ..Self::from_database(&consumer.database, host)
             },
-            Self::from_stomp_upstream(&consumer.from, &consumer.broker),
+            Self {
+                is_source: true,
+                ..Self::from_stomp_upstream(&consumer.from, &consumer.broker)
+            },
         ]
     }
 

@@ -45,6 +45,7 @@ mod target_info;
 mod tests;
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,7 @@ pub use self::database_state::SharedRemoteDatabaseState;
 pub use self::error::{RemoteWriteError, RemoteWriteStatusError};
 use self::job::RemoteWriteJob;
 use self::linger::LingeringBatches;
+use self::restarts::UptimeReader;
 pub use self::restarts::{DurabilityEvent, DurabilityObserver};
 pub use self::sample_error::SampleRejectionReason;
 use self::scheduler::RemoteWriteScheduler;
@@ -108,12 +110,9 @@ pub struct PrometheusSink {
     /// The first failure. The session closes once the other jobs have completed.
     failure: Option<SinkError>,
     observer: Arc<dyn SampleRejectionObserver>,
-    /// Set if the database is VictoriaMetrics.
+    /// Set unless the database is known to be durable.
     durability_observer: Option<Arc<dyn DurabilityObserver>>,
-    /// No delivery is reported while this check is running, so that the observer knows which came before a restart.
-    restart_check: Option<BoxFuture<'static, Option<DurabilityEvent>>>,
-    /// When to check for a restart if the session is idle by then.
-    idle_check_at: Option<Instant>,
+    uptime_readings: BoxFuture<'static, Infallible>,
 }
 
 impl PrometheusSink {
@@ -147,50 +146,17 @@ impl PrometheusSink {
             failure: None,
             observer,
             durability_observer: None,
-            restart_check: None,
-            idle_check_at: None,
+            uptime_readings: Box::pin(std::future::pending()),
         })
     }
 
-    /// Tells `observer` whether the database is VictoriaMetrics, and if so, reports its deliveries and restarts.
+    /// Reports the deliveries and the uptime of the database to `observer`. Call this before the first delivery.
     pub async fn observe_durability(&mut self, observer: Arc<dyn DurabilityObserver>) {
-        let is_prometheus = self.client.database.lock().next_wal_poll_at.is_some();
-        if !is_prometheus && let Some(uptime) = restarts::fetch_uptime(&mut self.client).await {
-            observer.on_event(DurabilityEvent::Uptime(uptime));
+        let mut reader = UptimeReader::new(self.client.clone(), Arc::clone(&observer));
+        let first_reading = reader.read().await;
+        if first_reading != Some(DurabilityEvent::Durable) {
             self.durability_observer = Some(observer);
-        } else {
-            observer.on_event(DurabilityEvent::Durable);
-        }
-    }
-
-    fn report_durability(&self, event: DurabilityEvent) {
-        if let Some(observer) = &self.durability_observer {
-            observer.on_event(event);
-        }
-    }
-
-    fn schedule_idle_check(&mut self) {
-        if self.durability_observer.is_some() {
-            self.idle_check_at = Some(Instant::now() + restarts::IDLE_CHECK_DELAY);
-        }
-    }
-
-    fn start_restart_check(&mut self) {
-        self.idle_check_at = None;
-        self.restart_check = Some(Box::pin(restarts::check_for_restart(self.client.clone())));
-    }
-
-    /// Cancel-safe.
-    async fn finish_restart_check(&mut self) {
-        let Some(check) = &mut self.restart_check else { return };
-        let event = check.await;
-        self.restart_check = None;
-
-        if let Some(event) = event {
-            self.report_durability(event);
-        }
-        if event != Some(DurabilityEvent::Stored) {
-            self.schedule_idle_check();
+            self.uptime_readings = Box::pin(reader.read_on_schedule(first_reading));
         }
     }
 
@@ -238,10 +204,7 @@ impl Sink for PrometheusSink {
 
     async fn next_event(&mut self) -> Result<SinkEvent, SinkError> {
         loop {
-            self.finish_restart_check().await;
             if let Some(event) = self.events.pop_front() {
-                self.report_durability(DurabilityEvent::Delivered);
-                self.schedule_idle_check();
                 return Ok(event);
             }
 
@@ -260,11 +223,8 @@ impl Sink for PrometheusSink {
                     self.flush();
                     continue;
                 }
+                never = &mut self.uptime_readings => match never {},
                 Some(finished_job) = self.jobs.next() => finished_job,
-                () = wait_until(self.idle_check_at, now), if self.jobs.is_empty() => {
-                    self.start_restart_check();
-                    continue;
-                }
             };
 
             match result {
@@ -274,8 +234,8 @@ impl Sink for PrometheusSink {
                     }
                     self.events.extend(job.finish(&*self.observer));
 
-                    if self.durability_observer.is_some() && self.client.database.lock().has_lost_connection {
-                        self.start_restart_check();
+                    if let Some(observer) = &self.durability_observer {
+                        observer.on_event(DurabilityEvent::Delivered);
                     }
                 }
                 Err(error) => {

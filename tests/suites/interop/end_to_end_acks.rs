@@ -5,6 +5,7 @@ mod carbon;
 mod catch_up;
 mod defaults;
 mod queues;
+mod recipes;
 mod undelivered;
 
 use std::path::{Path, PathBuf};

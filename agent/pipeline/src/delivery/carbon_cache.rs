@@ -1,14 +1,19 @@
-//! Follows carbon's own reports through graphite-web, so that a catch-up is as fast as its cache allows (I36).
+//! Follows the reports of carbon and the relays through graphite-web, so that a catch-up is as fast as carbon's cache allows
+//! (I36), and so that their drops are replayed or listed.
 //!
 //! ```text
-//!  `render_api` --> `reports` --+--> `controller` --> the pacers of the links
-//!                               +--> `losses` --> a replay
-//!                               '--> the status, if `replay_window` is too short
+//!  `render_api` --+--> `reports` ---+--> `controller` --> the pacers of the links
+//!                 |                 +--> the status, if `replay_window` is too short
+//!                 |                 '--> `losses` --> a replay
+//!                 '--> `counters` --+-------^
+//!                                   '--> `drops` --> the status, and the list of losses
 //! ```
 
 mod controller;
+mod counters;
+pub(crate) mod drops;
+pub(crate) mod long_names;
 mod losses;
-pub(crate) mod relays;
 pub(crate) mod render_api;
 mod reports;
 #[cfg(test)]
@@ -18,8 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::Clock;
+use anyhow::Result;
+use forwarder::humanize::format_count;
 use forwarder::pace::{CacheFeedback, CatchUpPacer};
+use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -27,16 +34,14 @@ use topology::catch_up::LinkToCarbon;
 use topology::model::GraphiteWebSettings;
 
 use self::controller::{CacheBudget, CacheTargets, LinkRate};
+use self::drops::{CarbonDropStatus, DropHistory};
+use self::long_names::{LongNameHistory, LongNameReport};
 use self::losses::LossEvidence;
-use self::relays::RELAY_DROP_COUNTERS;
-use self::render_api::{RenderApi, RenderApiSeries};
+use self::render_api::{QUERY_RANGE, RenderApi, RenderApiSeries};
 use self::reports::{InstanceReports, LATE_REPORT_INTERVALS};
 use super::replay::ReplayManager;
 use super::replay::state::ContactBreakCause;
 
-const QUERY_HOURS: u32 = 1;
-/// The reports of a catch-up stay in the responses for this long. Reports that are older than this are unknown.
-const QUERY_RANGE: Duration = Duration::from_secs(3600 * QUERY_HOURS as u64);
 /// graphite-web may start after this node, so a link waits this long before it uses its default pace.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A catch-up polls this often per report interval, within the bounds.
@@ -45,6 +50,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Without a catch-up, the polls are this many times rarer.
 const IDLE_POLL_FACTOR: u32 = 3;
+const MAX_IDLE_POLL_INTERVAL: Duration = MAX_POLL_INTERVAL.saturating_mul(IDLE_POLL_FACTOR);
 
 /// A `replay_window` that is shorter than the time for which a point can wait in carbon's cache, in `/status.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,12 +70,19 @@ pub struct CarbonCacheTracker {
     short_windows: Arc<Mutex<BTreeMap<String, ShortReplayWindow>>>,
     /// The links whose cache is above its target size.
     full_links: Arc<Mutex<BTreeSet<String>>>,
+    /// By the first link to each graphite-web.
+    drops: Arc<Mutex<BTreeMap<String, CarbonDropStatus>>>,
 }
 
 impl CarbonCacheTracker {
     /// The links whose replays would not cover a crash of carbon.
     pub fn short_replay_windows(&self) -> BTreeMap<String, ShortReplayWindow> {
         self.short_windows.lock().clone()
+    }
+
+    /// The recent drops behind each graphite-web.
+    pub fn recent_drops(&self) -> Vec<CarbonDropStatus> {
+        self.drops.lock().values().cloned().collect()
     }
 
     /// Whether replays are waiting for space in a cache.
@@ -85,6 +98,7 @@ pub struct CarbonCacheFollower {
     tracker: CarbonCacheTracker,
     replays: ReplayManager,
     targets: CacheTargets,
+    drops: DropHistory,
     /// The timestamp of the report that the rates are based on, and when it arrived.
     last_report: Option<(i64, Instant)>,
     report_interval: Duration,
@@ -102,7 +116,12 @@ struct FollowingLink {
 
 impl FollowingLink {
     /// Records the losses in `evidence`. Requests one replay for all of them, once they have ended and the cache has room.
-    fn repair_losses(&mut self, evidence: &LossEvidence<'_>, budget: &CacheBudget, replays: &ReplayManager) {
+    fn repair_losses(
+        &mut self,
+        evidence: &LossEvidence<'_>,
+        budget: Option<&CacheBudget>,
+        replays: &ReplayManager,
+    ) {
         let link = &self.settings.name;
         for loss in evidence.find_losses(replays.last_replayed_report(link).unwrap_or(0)) {
             self.last_loss_report = self.last_loss_report.max(loss.last_report);
@@ -117,10 +136,16 @@ impl FollowingLink {
         };
         let is_still_down =
             loss.cause == ContactBreakCause::ReportsStopped && evidence.has_silent_cache(&loss.server);
+        let Some(reported_at) = budget
+            .map(|budget| budget.reported_at)
+            .or(evidence.newest_timestamp())
+        else {
+            return;
+        };
         let has_ended = !is_still_down
-            && self.last_loss_report < budget.reported_at
-            && evidence.have_relays_reported_since(self.last_loss_report, budget.reported_at);
-        if has_ended && budget.has_room() {
+            && self.last_loss_report < reported_at
+            && evidence.have_counters_reported_since(self.last_loss_report, reported_at);
+        if has_ended && budget.is_none_or(CacheBudget::has_room) {
             replays.end_reported_loss(link, self.last_loss_report, evidence.now);
         }
     }
@@ -153,6 +178,7 @@ impl CarbonCacheFollower {
         }
 
         Self {
+            drops: DropHistory::new(&web),
             web,
             links: following_links,
             tracker,
@@ -165,17 +191,25 @@ impl CarbonCacheFollower {
         }
     }
 
-    /// Polls graphite-web. Never returns. The status reports a server that does not respond.
-    pub async fn run(mut self, api: Arc<dyn RenderApi>, clock: Clock) {
-        let mut targets = reports::targets(&self.web.prefix);
-        targets.extend(
-            RELAY_DROP_COUNTERS
-                .iter()
-                .map(|counter| counter.target(&self.web.prefix)),
-        );
+    /// Polls graphite-web. Never returns. `find_long_names` asks the writers which overlong names they have delivered.
+    pub async fn run<F: Future<Output = Vec<LongNameReport>>>(
+        mut self,
+        api: Arc<dyn RenderApi>,
+        clock: Clock,
+        find_long_names: impl Fn() -> F,
+    ) {
+        let mut long_names = LongNameHistory::default();
         loop {
-            let response = api.fetch(&self.web, &targets, QUERY_HOURS).await.unwrap_or_default();
-            self.on_response(&response, &clock);
+            let mut response = fetch_reports(&*api, &self.web).await;
+            self.on_response(response.as_deref().unwrap_or_default(), &clock);
+
+            if let Ok(series) = &mut response
+                && long_names::has_errors(series)
+            {
+                long_names.update(find_long_names().await, clock.now());
+                long_names.clear_explained_errors(series, clock.now());
+            }
+            self.report_drops(response, clock.now());
 
             let interval =
                 (self.report_interval / POLLS_PER_REPORT).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -192,32 +226,10 @@ impl CarbonCacheFollower {
         let instances = &reports::parse(response, &self.web.prefix);
         let now = Instant::now();
         let has_caught_up_recently = self.caught_up_at.is_some_and(|time| now - time < QUERY_RANGE);
-        let Some(budget) = self.targets.budget(instances, has_caught_up_recently) else {
-            self.on_no_reports(now);
-            return;
-        };
-
-        let is_new = self
-            .last_report
-            .is_none_or(|(timestamp, _)| timestamp != budget.reported_at);
-        if is_new {
-            self.last_report = Some((budget.reported_at, now));
-            self.report_interval = budget.interval;
-        }
-
-        for link in &mut self.links {
-            if is_new {
-                link.rate.on_report(&budget, link.pacer.usage(), now);
-            }
-            if !budget.has_room() {
-                link.rate.on_cache_full();
-            }
-            if budget.is_late {
-                link.rate.on_missing_report();
-            }
-            if link.rate.is_catching_up() {
-                self.caught_up_at = Some(now);
-            }
+        let budget = self.targets.budget(instances, has_caught_up_recently);
+        match &budget {
+            Some(budget) => self.update_rates(budget, now),
+            None => self.on_no_reports(now),
         }
 
         let evidence = LossEvidence {
@@ -230,12 +242,72 @@ impl CarbonCacheFollower {
             now: clock.now(),
         };
         for link in &mut self.links {
-            link.repair_losses(&evidence, &budget, &self.replays);
-            link.set_feedback(Some(link.rate.feedback()), &self.tracker);
+            link.repair_losses(&evidence, budget.as_ref(), &self.replays);
+            self.replays
+                .set_report_coverage(&link.settings.name, Some(evidence.coverage()));
         }
 
-        for link in &self.links {
-            self.check_replay_window(&link.settings, instances);
+        if budget.is_some() {
+            for link in &self.links {
+                link.set_feedback(Some(link.rate.feedback()), &self.tracker);
+                self.check_replay_window(&link.settings, instances);
+            }
+        }
+    }
+
+    fn update_rates(&mut self, budget: &CacheBudget, now: Instant) {
+        let is_new = self
+            .last_report
+            .is_none_or(|(timestamp, _)| timestamp != budget.reported_at);
+        if is_new {
+            self.last_report = Some((budget.reported_at, now));
+            self.report_interval = budget.interval;
+        }
+
+        for link in &mut self.links {
+            if is_new {
+                link.rate.on_report(budget, link.pacer.usage(), now);
+            }
+            if !budget.has_room() {
+                link.rate.on_cache_full();
+            }
+            if budget.is_late {
+                link.rate.on_missing_report();
+            }
+            if link.rate.is_catching_up() {
+                self.caught_up_at = Some(now);
+            }
+        }
+    }
+
+    /// Shows the recent drops in the status, and lists those that get no replay.
+    fn report_drops(&mut self, response: Result<Vec<RenderApiSeries>>, now: WallTime) {
+        self.drops.on_poll_response(&self.web, response, now);
+
+        for drops in &self.drops.counters.drops {
+            if let Some(cause) = drops.unreplayed_cause() {
+                let count = format_count(drops.count, "point", "points");
+                let reason = match cause {
+                    ContactBreakCause::LatePointsDiscarded => {
+                        format!("{} counted {count}: {}", drops.counter, drops.remedy)
+                    }
+                    _ => format!("{}: {}", drops.counter, drops.remedy),
+                };
+                self.replays.list_carbon_drops(
+                    &drops.instances.join(", "),
+                    cause,
+                    &reason,
+                    drops.range(),
+                    now,
+                );
+            }
+        }
+
+        if let Some(link) = self.links.first() {
+            self.tracker
+                .drops
+                .lock()
+                .insert(link.settings.name.clone(), self.drops.counters.clone());
         }
     }
 
@@ -281,6 +353,16 @@ impl Drop for CarbonCacheFollower {
         for link in &self.links {
             link.set_feedback(None, &self.tracker);
             self.tracker.short_windows.lock().remove(&link.settings.name);
+            self.tracker.drops.lock().remove(&link.settings.name);
+            self.replays.set_report_coverage(&link.settings.name, None);
         }
     }
+}
+
+/// The last hour of all reports. The drop counters have their counts per report.
+async fn fetch_reports(api: &dyn RenderApi, web: &GraphiteWebSettings) -> Result<Vec<RenderApiSeries>> {
+    let targets = [reports::targets(&web.prefix), counters::targets(&web.prefix)].concat();
+    let mut response = api.fetch(web, &targets).await?;
+    counters::convert_to_drop_counts(&mut response, &web.prefix);
+    Ok(response)
 }

@@ -8,6 +8,7 @@ use forwarder::WallTime;
 use super::DeliveryTrackers;
 use super::acks::AcksView;
 use super::carbon_cache::ShortReplayWindow;
+use super::carbon_cache::drops::CarbonDropStatus;
 use super::replay::state::DatabaseRecoveryHistory;
 use super::watermark::{ClockOffsets, WatermarkSnapshot};
 
@@ -54,6 +55,11 @@ impl ReadOnlyDelivery {
     /// Whether replays are waiting for space in carbon's cache.
     pub fn is_any_cache_full(&self) -> bool {
         self.0.carbon_caches.is_any_cache_full()
+    }
+
+    /// The recent drops behind each graphite-web.
+    pub fn recent_carbon_drops(&self) -> Vec<CarbonDropStatus> {
+        self.0.carbon_caches.recent_drops()
     }
 
     /// The links whose `replay_window` would not cover a crash of carbon.

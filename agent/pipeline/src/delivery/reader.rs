@@ -14,7 +14,7 @@ use forwarder::source::subscription::{
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
-use forwarder::{Batch, BatchOrigin, Connect, Lane};
+use forwarder::{Batch, BatchOrigin, Connect, DatabaseTag, Lane};
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 use topology::model::StompUpstream;
@@ -227,7 +227,19 @@ impl DeliveryObserver for ReaderDeliveryObserver {
     ) -> Option<BoxFuture<'static, ()>> {
         // A request for a replay travels in a reply.
         let site = ack_requester.filter(|_| !self.is_denied_replies());
+        if site.is_none() && matches!(self.role, ReaderDedupStrategy::Collector) {
+            self.delivery
+                .replays
+                .on_batch_without_site_copy(self.intake.clock().now());
+        }
         self.copies.as_ref()?.keep_if_needed(batch, site)
+    }
+
+    fn is_for_other_database(&self, origin: &BatchOrigin) -> bool {
+        // A spool routes such a batch itself.
+        matches!(self.role, ReaderDedupStrategy::Consumer(_))
+            && DatabaseTag::from_epoch(origin.epoch)
+                .is_some_and(|tag| !self.delivery.replays.has_database_like(tag))
     }
 
     fn record_delivered_message(&self, mut record: ReceivedMessageInfo) -> Option<BoxFuture<'static, ()>> {

@@ -9,7 +9,8 @@
 //!     `packetboat replay` ---^    ^-------- progress, in a watermark ---'
 //! ```
 //!
-//! VictoriaMetrics confirms early too. It would store a replayed sample twice, so it gets a replay only after a restart.
+//! VictoriaMetrics confirms early too. It would store a replayed sample twice, so it gets a replay only after its uptime has
+//! shown a restart (`coordinator::uptime`).
 //! A relay hides carbon's restarts from the connection, so a loss that `carbon_cache` finds in their reports is a break too.
 //!
 //! An agent with a database link is its own source, and so is a consumer for the metrics that no agent can replay
@@ -34,7 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::sink::graphite::GraphiteSocketConnector;
-use forwarder::{Clock, TimeRange, WallTime};
+use forwarder::{Clock, DatabaseTag, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::SpoolHandle;
 use tokio::sync::Notify;
@@ -46,7 +47,7 @@ use self::coordinator::ReplayCoordinator;
 use self::jobs::ReplayJobs;
 use self::message::{ReplayRequest, ReportedReplayProgress};
 use self::plan::NodeReplaySettings;
-pub(crate) use self::reported_loss::ReportedLoss;
+pub(crate) use self::reported_loss::{ReportCoverage, ReportedLoss};
 use self::state::{ContactBreakCause, DatabaseRecoveryHistory};
 use crate::delivery::watermark::WatermarkMessage;
 
@@ -67,8 +68,8 @@ pub struct ReplayManager {
 
 impl ReplayManager {
     /// Applies the settings of a new topology.
-    pub fn reconfigure(&self, plan: NodeReplaySettings) {
-        self.coordinator.lock().reconfigure(plan);
+    pub fn reconfigure(&self, plan: NodeReplaySettings, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.reconfigure(plan, now));
     }
 
     /// The recent breaks in contact and their replays.
@@ -119,8 +120,17 @@ impl ReplayManager {
         self.break_recorded.notify_one();
     }
 
+    /// Records how far the reports concerning `link` go. `None` once nobody reads them.
+    pub(crate) fn set_report_coverage(&self, link: &str, coverage: Option<ReportCoverage>) {
+        let coverage_by_link = &mut self.coordinator.lock().report_coverage;
+        match coverage {
+            Some(coverage) => coverage_by_link.insert(link.to_owned(), coverage),
+            None => coverage_by_link.remove(link),
+        };
+    }
+
     /// Lists drops that no automatic replay would repair. `cause` says whether a manual one can.
-    pub fn list_carbon_drops(
+    pub(crate) fn list_carbon_drops(
         &self,
         instances: &str,
         cause: ContactBreakCause,
@@ -138,9 +148,15 @@ impl ReplayManager {
         self.coordinator.lock().cap_watermarks(link, watermarks);
     }
 
-    /// Starts a replay for an operator, from one `site` or from all. Returns its ID.
-    pub fn start_manual(&self, range: TimeRange, site: Option<&str>, now: WallTime) -> Result<u32, String> {
-        self.update_coordinator(|coordinator| coordinator.start_manual(range, site, now))
+    /// Starts a replay for an operator, from one `site` or from all, to the database of one `link` or to all. Returns its ID.
+    pub fn start_manual(
+        &self,
+        range: TimeRange,
+        site: Option<&str>,
+        link: Option<&str>,
+        now: WallTime,
+    ) -> Result<u32, String> {
+        self.update_coordinator(|coordinator| coordinator.start_manual(range, site, link, now))
     }
 
     /// How far back an operator's replay can reach.
@@ -148,11 +164,11 @@ impl ReplayManager {
         self.coordinator.lock().plan.manual_reach()
     }
 
-    /// Whether an operator has successfully replayed the deliveries from `first` to `last`, from all sites.
+    /// Whether an operator has successfully replayed the deliveries from `first` to `last`, from all sites to Graphite.
     pub fn was_replayed_manually(&self, first: WallTime, last: WallTime) -> bool {
         self.coordinator
             .lock()
-            .find_complete_manual_replay(TimeRange { first, last })
+            .find_complete_manual_replay(TimeRange { first, last }, None)
             .is_some()
     }
 
@@ -175,6 +191,21 @@ impl ReplayManager {
     /// requests can reach that agent.
     pub(crate) fn needs_own_copy(&self, link: &str, site: Option<&str>, now: WallTime) -> bool {
         self.update_coordinator(|coordinator| coordinator.assign_holder(link, site, now))
+    }
+
+    /// Records that the spool has a batch that no site can replay.
+    pub(crate) fn on_batch_without_site_copy(&self, now: WallTime) {
+        self.update_coordinator(|coordinator| coordinator.record_sole_copy_in_spool(now));
+    }
+
+    /// Whether this node writes to a database of the same kind as `database`.
+    pub(crate) fn has_database_like(&self, database: DatabaseTag) -> bool {
+        let coordinator = self.coordinator.lock();
+        coordinator
+            .plan
+            .database_links
+            .values()
+            .any(|link| link.database.is_graphite() == database.is_graphite())
     }
 
     /// Records that a consumer has written a batch without the copy that it needed.

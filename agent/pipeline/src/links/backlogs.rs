@@ -1,6 +1,7 @@
 //! Derives the backlogs of an agent from the topology, without I/O. There is one backlog per link and queue, and one
 //! per queue for subscribers.
 
+use forwarder::DatabaseTag;
 use spool::{SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
     Agent, BacklogId, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
@@ -201,6 +202,8 @@ fn link_backlog_config(
         awaits_acks,
         name,
         downstream_nodes: link.to.join(","),
+        database: database
+            .map(|database| DatabaseTag::new(link.declared_name(), database.graphite().is_some())),
         sequence: 0,
         filter: link.filter.clone(),
         ring: link.ring.clone(),

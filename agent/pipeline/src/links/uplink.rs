@@ -44,7 +44,7 @@ pub(crate) struct DatabaseConnector {
     pub(crate) default_hold: Option<(SpoolHandle, LinkIndex)>,
 }
 
-/// Follows a remote write database on behalf of the replays. By default, only VictoriaMetrics needs a hold.
+/// Follows a remote write database on behalf of the replays. By default, a durable database needs no hold.
 struct RemoteWriteContact {
     observer: Arc<LinkContactObserver>,
     server: Endpoint,
@@ -53,7 +53,9 @@ struct RemoteWriteContact {
 
 impl DurabilityObserver for RemoteWriteContact {
     fn on_event(&self, event: DurabilityEvent) {
-        if let Some((spool, backlog)) = &self.default_hold {
+        if let Some((spool, backlog)) = &self.default_hold
+            && event != DurabilityEvent::Delivered
+        {
             spool.set_hold_waived(*backlog, event == DurabilityEvent::Durable);
         }
         self.observer.on_durability_event(&self.server, event);

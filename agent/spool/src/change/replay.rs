@@ -92,6 +92,7 @@ impl Spool {
 
         let request = QueuedReplay {
             selection,
+            number: 0,
             requested_ms: now,
             first_batch,
             last_batch: progress.last_batch,

@@ -8,7 +8,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use forwarder::batch::count_metrics;
-use forwarder::{Lane, WallTime};
+use forwarder::{DatabaseTag, Lane, WallTime};
 use rusqlite::Connection;
 use topology::model::NamePattern;
 
@@ -89,8 +89,13 @@ impl ReplayPass {
     pub(super) fn new(
         db: &Connection,
         requests: &[QueuedReplay],
-        last_request: u64,
+        database: Option<DatabaseTag>,
     ) -> Result<Self, SpoolError> {
+        let mut sequence = ReplaySeqAllocator::with_random_epoch(db)?;
+        if let Some(database) = database {
+            sequence.epoch = database.to_epoch(sequence.epoch);
+        }
+
         let lines = requests.iter().map(|request| request.lines).sum();
         // The patterns were validated when they were requested.
         let with_pattern =
@@ -98,8 +103,12 @@ impl ReplayPass {
 
         Ok(Self {
             requests: requests.iter().map(with_pattern).collect(),
-            last_request,
-            sequence: ReplaySeqAllocator::with_random_epoch(db)?,
+            last_request: requests
+                .iter()
+                .map(|request| request.number)
+                .max()
+                .unwrap_or_default(),
+            sequence,
             next_batch: requests
                 .iter()
                 .map(|request| request.first_batch)
@@ -233,6 +242,10 @@ impl ReplayPass {
             if !spool.has_delivered(link_id, first, last)? {
                 return Ok(PassStep::Blocked);
             }
+
+            // The other databases have not got these batches again, so no later request may skip them.
+            let is_for_one_database = self.requests().any(|request| request.selection.database.is_some());
+            let originals = if is_for_one_database { &[][..] } else { originals };
             spool.transact(|transaction| {
                 transaction.end_replay_slice(link_id, originals, sent_copies, read_at, now)
             })?;

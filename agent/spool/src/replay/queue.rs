@@ -137,7 +137,15 @@ impl ReplayQueue {
         if let Some(in_flight) = replays.pass_pin {
             request.first_batch = request.first_batch.min(in_flight.first_batch);
         }
-        if !replays.waiting.iter_mut().any(|earlier| earlier.try_merge(&request)) {
+        request.number = replays.counters.requested + 1;
+
+        // Requests finish in order, so none may overtake a request for another database.
+        let mut mergeable = replays
+            .waiting
+            .iter_mut()
+            .rev()
+            .take_while(|earlier| earlier.selection.database == request.selection.database);
+        if !mergeable.any(|earlier| earlier.try_merge(&request)) {
             replays.waiting.push(request);
         }
 
@@ -231,7 +239,9 @@ impl ReplayQueue {
         };
         let covers = |request: &QueuedReplay| {
             let pattern = &request.selection.pattern;
-            request.includes(delivery) && (pattern.is_none() || *pattern == selection.pattern)
+            request.includes(delivery)
+                && (pattern.is_none() || *pattern == selection.pattern)
+                && request.selection.database == selection.database
         };
 
         // After a loss, the copies that are already in flight may be gone too.

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::{TimeRange, WallTime};
+use forwarder::{DatabaseTag, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use topology::model::{NamePattern, PatternError};
 
@@ -36,12 +36,18 @@ pub struct ReplaySelection {
     /// The `replay_window` of that writer.
     #[serde(skip)]
     pub window: Option<Duration>,
+    /// The only database to which the readers of the link's queue write the copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<DatabaseTag>,
 }
 
 /// A selection from one link, which has yet to be sent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct QueuedReplay {
     pub(crate) selection: ReplaySelection,
+    /// Its number among the [requests](super::ReplayCounters) of this process.
+    #[serde(skip)]
+    pub(crate) number: u64,
     pub(crate) requested_ms: WallTime,
     /// A lower bound on the selected batches.
     pub(crate) first_batch: BatchRowId,
@@ -63,6 +69,7 @@ impl ReplaySelection {
             until_now: false,
             lost_ms: None,
             window: None,
+            database: None,
         }
     }
 
@@ -159,6 +166,7 @@ impl QueuedReplay {
         self.last_batch = self.last_batch.max(later.last_batch);
         self.last_timestamp = self.last_timestamp.max(later.last_timestamp);
         self.lines += later.lines;
+        self.number = later.number;
         true
     }
 }

@@ -504,6 +504,7 @@ fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: b
         window: None,
         until_now: true,
         lost_ms: None,
+        database: None,
     });
 
     run_change(

@@ -35,6 +35,7 @@ pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
         window: None,
         until_now: false,
         lost_ms: None,
+        database: None,
     });
     SpoolChange {
         selection: BatchSelection::default(),

@@ -12,11 +12,13 @@ use status::losses::{format_date_time, format_time_range};
 use topology::model::NamePattern;
 
 use crate::cli::CliError;
+use crate::cli::control::query_agent;
 use crate::cli::pattern_argument::parse_pattern_argument;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::replay_range::{ReplayRangeArguments, describe_replay_range, warn_and_wait_if_old};
+use crate::cli::replay_range::{ReplayRangeArguments, describe_replay_range};
 use crate::cli::spool::change::{DryRunSelection, apply_via_agent_or_directly, preview_and_apply};
 use crate::cli::spool::selector::SpoolSelectorArguments;
+use crate::node::control::ControlRequest;
 
 const ENABLE_HOLD_REMEDY: &str = "set `hold: { for: 24h }` on the link in the topology and reload the agent";
 const REMOVED_LINK_REMEDY: &str =
@@ -56,7 +58,15 @@ impl SpoolReplayArguments {
         let TimeRange { first: from, last: to } = range;
         let dir = &self.spool.find_dir()?;
         writeln!(PipeTolerantWriter(io::stderr()), "note: {}", describe_replay_range(range))?;
-        warn_and_wait_if_old(from, now, self.dry_run)?;
+
+        let status = query_agent(dir, &ControlRequest::Status)?;
+        match self
+            .range
+            .ensure_rollups_are_safe(status.as_ref(), self.link.as_deref(), now)
+        {
+            Err(error) if self.dry_run => writeln!(PipeTolerantWriter(io::stderr()), "warning: {error}")?,
+            result => result?,
+        }
 
         let replay_change = |scope: ReplayBatchScope| SpoolChange {
             selection: BatchSelection { link: self.link.clone(), ..BatchSelection::default() },
@@ -67,6 +77,7 @@ impl SpoolReplayArguments {
                 window: None,
                 until_now: to >= now,
                 lost_ms: None,
+                database: None,
             }),
             is_dry_run: self.dry_run,
         };

@@ -28,12 +28,12 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use inputs::graphite::{UnixSocketError, is_stale_socket};
 use inputs::poll::munin::MuninConnection;
 use inputs::poll::prometheus as exporters;
+use pipeline::delivery::check_graphite_web;
 use pipeline::links::consumer_spool_config;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use socket2::Type;
 use spool::{disk_free_bytes, memory_file_system};
-use status::carbon::check_graphite_web;
 use tokio::sync::Semaphore;
 
 use crate::cli::escape::EscapedLine;

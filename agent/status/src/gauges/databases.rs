@@ -1,11 +1,11 @@
 //! Gauges for what has reached the databases: watermarks, site backlogs, unverified ranges and carbon's drop counters.
 
 use metrics::{MetricRegistry, MetricsError};
+use pipeline::delivery::CarbonDropStatus;
 use pipeline::delivery::ContactBreakCause;
 use pipeline::delivery::RestartRecoveryState;
 
 use super::{NodeGauges, unix_seconds};
-use crate::carbon::CarbonDropStatus;
 use crate::site_backlog::SiteBacklogView;
 use crate::sites::SiteWatermarkStatus;
 

@@ -164,7 +164,12 @@ impl NodeGauges<'_> {
         let help = "1 for each link that only keeps a best-effort copy in a database.";
         let copy_info =
             registry.register_gauge_vec("packetboat_link_copy_info", help, &["to", "database"])?;
+        let help = "1 for each link with which an agent or a consumer with a spool reads from a broker.";
+        let source_info = registry.register_gauge_vec("packetboat_link_source_info", help, &["to"])?;
         for link in &self.status.links {
+            if matches!(&link.next_hops[..], [next_hop] if next_hop.is_source && next_hop.is_broker()) {
+                source_info.with_label_values(&[&link.name]).set(1.0);
+            }
             if let Some(database) = link.next_hops.iter().find_map(|next_hop| next_hop.database.as_ref()) {
                 database_info.with_label_values(&[&link.name, database]).set(1.0);
                 if link.is_copy() {

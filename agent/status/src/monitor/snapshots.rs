@@ -1,6 +1,5 @@
 //! Gathers the state of all components in one [`NodeStatus`], from which `/metrics` and `/status.json` are rendered.
 
-use pipeline::delivery::ContactBreakCause;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -9,12 +8,11 @@ use access::clients::send_pattern::AnomalousProducer;
 use bytes::Bytes;
 use forwarder::{ClockReading, TimeRange, WallTime};
 use metrics::REVISION;
-use pipeline::delivery::UnverifiedRange;
+use pipeline::delivery::{CarbonDropStatus, ContactBreakCause, MAX_TIME_IN_CACHE, UnverifiedRange};
 use pipeline::ingest::most_matched_rules;
 use spool::{ReadConsistency, Spool, SpoolReport};
 
 use super::{NodeMonitor, StatusRenderError};
-use crate::carbon::{CarbonDropStatus, MAX_TIME_IN_CACHE};
 use crate::estimates::{estimate_spools, find_silent_feeds};
 use crate::gauges::NodeGauges;
 use crate::inputs::InputActivityView;
@@ -219,7 +217,9 @@ impl NodeMonitor {
             replays.accounts_for_drops(TimeRange { first, last: last - DROP_START_TOLERANCE })
         };
 
-        let mut servers = self.0.carbon.counters();
+        let is_repairing_new_series = replays.is_repairing_new_series(self.0.clock.now());
+
+        let mut servers = delivery.recent_carbon_drops();
         for server in &mut servers {
             server.drops.retain_mut(|drops| match drops.unreplayed_cause() {
                 Some(ContactBreakCause::LatePointsDiscarded) => {
@@ -227,6 +227,11 @@ impl NodeMonitor {
                     drops.may_be_duplicates =
                         drops.count <= 2 * replays.metrics_replayed_during(drops.range());
                     true
+                }
+                None if drops.cause() == Some(ContactBreakCause::CreatesThrottled)
+                    && is_repairing_new_series =>
+                {
+                    false
                 }
                 None if is_accounted_for(drops.first_ms + MAX_TIME_IN_CACHE, drops.last_ms) => false,
                 _ => !delivery.was_replayed_manually(drops.first_ms + DROP_START_TOLERANCE, drops.last_ms),

@@ -6,7 +6,8 @@ use forwarder::humanize::ShellWord;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::{
-    ContactBreakCause, GraphiteRestartRecord, ReplayRequestProgress, ReplaySourceState, RestartRecoveryState,
+    CarbonCounterGap, ContactBreakCause, GraphiteRestartRecord, MAX_TIME_IN_CACHE, RecentCarbonDrops,
+    ReplayRequestProgress, ReplaySourceState, RestartRecoveryState, STALE_COUNTER_THRESHOLD,
     ShortReplayWindow,
 };
 
@@ -17,7 +18,6 @@ use super::{
     ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_name_list,
     replace_backticks,
 };
-use crate::carbon::{CarbonCounterGap, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD};
 use crate::losses::{format_date, format_date_time, format_time_range};
 use crate::{LinkStatusView, NodeStatus};
 
@@ -103,7 +103,17 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
         }
         _ if restart.is_ongoing => {
             let text = format!("{cause}; {deliveries} await a replay");
-            let remedy = "the replay starts once carbon has room, and reports no further loss".to_owned();
+            let mut remedy = "the replay starts once carbon has room, and reports no further loss".to_owned();
+            if restart.cause == ContactBreakCause::CreatesThrottled {
+                remedy +=
+                    ". To hasten that, raise MAX_CREATES_PER_MINUTE, or go-carbon's max-creates-per-second";
+            }
+            StatusProblem::new(ProblemKind::DatabaseRestarted, Severity::Info, subject, text, remedy)
+        }
+        _ if restart.awaits_next_report() => {
+            let text = format!("{cause}; {deliveries} have been replayed");
+            let remedy =
+                "the watermark waits for the next report, which shows whether all were stored".to_owned();
             StatusProblem::new(ProblemKind::DatabaseRestarted, Severity::Info, subject, text, remedy)
         }
         RestartRecoveryState::Waiting | RestartRecoveryState::Replaying => {

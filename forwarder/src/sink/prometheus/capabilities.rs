@@ -10,7 +10,7 @@ use super::error::{IMPORT_PATH, RemoteWriteError, RemoteWriteStatusError};
 use super::future_samples::FutureSamplePolicy;
 use super::response::RemoteWriteOutcome;
 use crate::clock::Clock;
-use crate::http::{Request, StatusCode};
+use crate::http::StatusCode;
 use crate::remote_write::{RemoteWriteEncoder, RemoteWriteVersion};
 
 /// The Prometheus endpoints for version, configuration and metrics.
@@ -19,8 +19,6 @@ const CONFIG_PATH: &str = "/api/v1/status/config";
 pub(super) const METRICS_PATH: &str = "/metrics";
 /// The counter of failed WAL writes since Prometheus started.
 const WAL_FAILURES_METRIC: &str = "prometheus_tsdb_wal_writes_failed_total";
-/// The timeout for the status endpoints, which not every database has.
-pub(super) const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a link polls the Prometheus WAL status. Another writer may have been the one to hit a full disk.
 const WAL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The poll interval if the endpoint does not respond, so that a proxy that drops these requests causes little delay.
@@ -51,6 +49,7 @@ pub(super) async fn probe_and_record_capabilities(
     let prometheus_version = parse_prometheus_version(&build_info);
     let has_query_api = has_version_field(&build_info);
     let now = Instant::now();
+    client.database.lock().is_prometheus = prometheus_version.is_some();
     client.database.lock().next_wal_poll_at = if prometheus_version.is_some() { Some(now) } else { None };
     client.database.lock().next_lookup_allowed_at = if has_query_api { Some(now) } else { None };
     client.database.lock().future_samples = FutureSamplePolicy::from_build_info(&build_info);
@@ -99,8 +98,7 @@ pub(super) async fn check_wal_if_due(client: &mut RemoteWriteClient) -> Result<(
 pub(super) async fn fetch_out_of_order_window(
     client: &mut RemoteWriteClient,
 ) -> Result<Option<Duration>, RemoteWriteError> {
-    let is_prometheus = client.database.lock().next_wal_poll_at.is_some();
-    if !is_prometheus {
+    if !client.database.lock().is_prometheus {
         return Ok(None);
     }
 
@@ -145,10 +143,7 @@ async fn fetch_api_path(
         return Ok(None);
     };
 
-    match client
-        .send_request(Request::get(full_path), Bytes::new(), STATUS_REQUEST_TIMEOUT)
-        .await
-    {
+    match client.get_status_page(&full_path).await {
         Ok(response) => Ok(Some(response.into_body())),
         Err(RemoteWriteError::Timeout | RemoteWriteError::Http(_)) => Ok(None),
         Err(error) => Err(error),

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_compression::tokio::bufread::GzipDecoder;
 use bytes::Bytes;
 use hyper::http::request::Builder;
+use tokio::io::AsyncReadExt as _;
 use topology::model::{LabelExtractionTemplate, PrometheusUpstream};
 
-use super::connections::HttpTransport;
+use super::connections::{HttpTransport, MAX_RESPONSE_BYTES};
 use super::database_state::TenantWriteStatus;
 use super::error::{REQUEST_TIMEOUT, RemoteWriteError, RemoteWriteStatusError};
 use super::rejection_cause::RemoteWriteRejectionCause;
@@ -25,6 +27,8 @@ use crate::remote_write::{RemoteWriteEncoder, RemoteWriteSenderInfo, RemoteWrite
 const REMOTE_WRITE_PATH: &str = "/api/v1/write";
 const REMOTE_READ_PATH: &str = "/api/v1/read";
 const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for the status endpoints, which not every database has.
+const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// An invalid snappy body. A database rejects it after checking the login.
 pub(super) const INVALID_REQUEST_BODY: Bytes = Bytes::from_static(b"\xff\xff\xff\xff\xff\xff");
 /// The request timeout grows by one second per this many bytes, because a tunnel or proxy buffers the body and hides a
@@ -380,6 +384,29 @@ impl RemoteWriteClient {
         }
 
         None
+    }
+
+    /// Fetches the page at `path`, compressed if the server can do that.
+    pub(super) async fn get_status_page(&mut self, path: &str) -> Result<Response<Bytes>, RemoteWriteError> {
+        let request = Request::get(path).header(header::ACCEPT_ENCODING, "gzip");
+        let response = self
+            .send_request(request, Bytes::new(), STATUS_REQUEST_TIMEOUT)
+            .await?;
+        if response
+            .headers()
+            .get(header::CONTENT_ENCODING)
+            .is_none_or(|encoding| encoding != "gzip")
+        {
+            return Ok(response);
+        }
+
+        let mut page = Vec::new();
+        let mut decoder = GzipDecoder::new(&response.body()[..]).take(MAX_RESPONSE_BYTES as u64);
+        decoder
+            .read_to_end(&mut page)
+            .await
+            .map_err(|error| HttpError::Body(error.to_string()))?;
+        Ok(response.map(|_| page.into()))
     }
 
     /// The path of another Prometheus endpoint under the same prefix. `None` if the write path is not that of

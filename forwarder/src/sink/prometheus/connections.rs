@@ -19,7 +19,7 @@ use crate::tls::LazyTlsCredentials;
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The connect timeout is extended by this many measured round trips.
 const CONNECT_ROUND_TRIPS: u32 = 4;
-const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
+pub(super) const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The HTTP transport to a database. Simulations implement it without a network.
 pub trait HttpTransport: Send + Sync {
@@ -58,12 +58,7 @@ impl HttpConnectionPool {
     fn take_idle_connection(&self) -> Option<IdleConnection> {
         let mut connections = self.idle.lock();
         connections.retain(|entry| entry.last_response_at.elapsed() < IDLE_CONNECTION_TIMEOUT);
-
-        let count = connections.len();
         connections.retain_mut(|entry| entry.connection.is_open());
-        if connections.len() < count {
-            self.database.lock().has_lost_connection = true;
-        }
         connections.pop()
     }
 
@@ -116,7 +111,6 @@ impl HttpTransport for HttpConnectionPool {
             // The connection is discarded, so that a partial response cannot be attributed to another request. The
             // idle connections may be dead, too.
             self.idle.lock().clear();
-            self.database.lock().has_lost_connection = true;
             Err(path.network_failure().map_or(error, RemoteWriteError::Network))
         })
     }

@@ -34,8 +34,8 @@ pub struct SharedRemoteDatabaseState(Arc<Mutex<LearnedDatabaseProfile>>);
 pub(super) struct LearnedDatabaseProfile {
     pub(super) address: Option<SocketAddr>,
     pub(super) path_meter: PathMeter,
-    /// Whether a connection has broken since the uptime of the database was last fetched.
-    pub(super) has_lost_connection: bool,
+    /// Whether the database has identified itself as Prometheus, or as a server that reports its version likewise.
+    pub(super) is_prometheus: bool,
     /// How far the database's clock is ahead of ours, if it reports its time.
     pub(super) clock_skew_ms: Option<i64>,
     pub(super) future_samples: FutureSamplePolicy,

@@ -1,34 +1,51 @@
 //! Notices restarts of VictoriaMetrics, which confirms samples before it writes them to disk.
 //!
-//! Its `/metrics` page tells its uptime, but is too large to poll over a slow link. A restart closes all connections,
-//! so the page is fetched only when a session opens and after a connection has broken.
+//! **A delivery is safe once a later reading of the uptime shows no restart.** The connection is no evidence: a proxy
+//! keeps it open through a restart, and VictoriaMetrics closes it every two minutes without one.
 
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use tokio::time::{Instant, sleep};
 
-use super::capabilities::{METRICS_PATH, STATUS_REQUEST_TIMEOUT};
+use super::capabilities::METRICS_PATH;
 use super::client::RemoteWriteClient;
-use crate::http::Request;
+use crate::http::StatusCode;
 
-/// A link checks its connection once it has been idle for this long. By then the samples are on disk.
-pub(super) const IDLE_CHECK_DELAY: Duration = Duration::from_secs(20);
-const HEALTH_PATH: &str = "/health";
+/// The interval between two readings doubles within these bounds, because each costs about 10 kB.
+const MIN_READ_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// The flush interval of the versions that have no flag for it.
+const DEFAULT_FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+/// Samples wait in a buffer before their flush interval starts, and the flush itself takes time.
+const FLUSH_MARGIN: Duration = Duration::from_secs(20);
+
 /// The start of a sample that only a process with the storage has. Its proxies report an uptime too.
 const STORAGE_SAMPLE: &str = "vm_pending_rows{";
+const START_SAMPLE: &str = "vm_app_start_timestamp ";
 const UPTIME_SAMPLE: &str = "vm_app_uptime_seconds ";
+const FLUSH_FLAG_SAMPLE: &str = "flag{name=\"inmemoryDataFlushInterval\", value=\"";
+/// The samples that identify a database with a write-ahead log. Mimir has that of Cortex.
+const DURABLE_SAMPLES: [&str; 3] = ["prometheus_build_info{", "cortex_build_info{", "thanos_build_info{"];
 
 /// An event that shows whether the database has stored the samples that it has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DurabilityEvent {
-    /// The database stores samples before it confirms them, as far as can be told.
+    /// The database is of a kind that stores samples before it confirms them.
     Durable,
-    /// The database is VictoriaMetrics, and has been running for this long.
-    Uptime(Duration),
-    /// VictoriaMetrics has confirmed samples.
+    /// The database has confirmed samples.
     Delivered,
-    /// VictoriaMetrics has kept running for long enough to store all that it has confirmed.
-    Stored,
+    /// The database is VictoriaMetrics.
+    Running {
+        /// Its process has been running for at least this long.
+        uptime: Duration,
+        /// That process has stored all samples that it confirmed longer ago than this.
+        write_delay: Duration,
+    },
+    /// The server has responded without an uptime, so a restart would go unnoticed.
+    UptimeHidden,
 }
 
 /// Is told about each [`DurabilityEvent`]. It must not block.
@@ -37,41 +54,131 @@ pub trait DurabilityObserver: Send + Sync {
     fn on_event(&self, event: DurabilityEvent);
 }
 
-/// The uptime of the database, if it is VictoriaMetrics and responds.
-pub(super) async fn fetch_uptime(client: &mut RemoteWriteClient) -> Option<Duration> {
-    client.database.lock().has_lost_connection = false;
-    parse_uptime(&fetch(client, METRICS_PATH).await?)
+/// Reads the uptime of the database for one session.
+pub(super) struct UptimeReader {
+    client: RemoteWriteClient,
+    observer: Arc<dyn DurabilityObserver>,
+    /// The paths at which the metrics page may be.
+    paths: Vec<String>,
+    /// The start timestamp of the latest process, and the earliest time at which it is known to have been running. The
+    /// uptime is rounded down, so a single reading could put the start after the session's first delivery.
+    process: Option<(u64, Instant)>,
 }
 
-/// Checks whether VictoriaMetrics has restarted. `None` if it does not respond.
-pub(super) async fn check_for_restart(mut client: RemoteWriteClient) -> Option<DurabilityEvent> {
-    // A host that has rebooted resets a connection only once it is used.
-    if !client.database.lock().has_lost_connection {
-        fetch(&mut client, HEALTH_PATH).await;
+/// The facts on the metrics page of VictoriaMetrics.
+#[derive(Debug, PartialEq, Eq)]
+struct ProcessFacts {
+    start_timestamp: u64,
+    uptime: Duration,
+    flush_interval: Duration,
+}
+
+impl UptimeReader {
+    pub(super) fn new(client: RemoteWriteClient, observer: Arc<dyn DurabilityObserver>) -> Self {
+        let paths = metrics_paths(&client.upstream.url.path);
+        Self { client, observer, paths, process: None }
     }
-    if !client.database.lock().has_lost_connection {
-        return Some(DurabilityEvent::Stored);
+
+    /// Takes one reading and reports it. `None` if the server has failed.
+    pub(super) async fn read(&mut self) -> Option<DurabilityEvent> {
+        let is_prometheus = self.client.database.lock().is_prometheus;
+        let event = if is_prometheus {
+            DurabilityEvent::Durable
+        } else {
+            self.fetch().await?
+        };
+        self.observer.on_event(event);
+        Some(event)
     }
 
-    let uptime = fetch_uptime(&mut client).await;
-    client.database.lock().has_lost_connection = uptime.is_none();
-    uptime.map(DurabilityEvent::Uptime)
+    /// Takes the readings that follow the `latest` one.
+    pub(super) async fn read_on_schedule(mut self, mut latest: Option<DurabilityEvent>) -> Infallible {
+        let mut interval = MIN_READ_INTERVAL;
+        while latest != Some(DurabilityEvent::Durable) {
+            sleep(interval).await;
+            latest = self.read().await;
+            interval = match latest {
+                Some(_) => MAX_READ_INTERVAL.min(2 * interval),
+                None => MIN_READ_INTERVAL,
+            };
+        }
+        pending().await
+    }
+
+    async fn fetch(&mut self) -> Option<DurabilityEvent> {
+        let requested_at = Instant::now();
+        for (index, path) in self.paths.clone().into_iter().enumerate() {
+            let response = self.client.get_status_page(&path).await.ok()?;
+            if response.status().is_server_error() || response.status() == StatusCode::TOO_MANY_REQUESTS {
+                return None;
+            }
+
+            let page = String::from_utf8_lossy(response.body());
+            if let Some(facts) = ProcessFacts::parse(&page) {
+                self.paths = vec![path];
+                return Some(self.interpret(&facts, requested_at));
+            }
+
+            // Outside the prefix of the write path, a proxy may serve another program.
+            if index == 0
+                && DURABLE_SAMPLES
+                    .iter()
+                    .any(|start| find_sample(&page, start).is_some())
+            {
+                return Some(DurabilityEvent::Durable);
+            }
+        }
+        Some(DurabilityEvent::UptimeHidden)
+    }
+
+    fn interpret(&mut self, facts: &ProcessFacts, requested_at: Instant) -> DurabilityEvent {
+        let now = Instant::now();
+        let mut started_at = now.checked_sub(facts.uptime).unwrap_or(now);
+        if let Some((start_timestamp, known_start)) = self.process
+            && start_timestamp == facts.start_timestamp
+        {
+            started_at = started_at.min(known_start);
+        }
+        self.process = Some((facts.start_timestamp, started_at));
+
+        // A part is due after one interval, and is flushed at the next tick of a timer with the same interval and jitter.
+        let flush_delay = facts.flush_interval.saturating_mul(5) / 2;
+        DurabilityEvent::Running {
+            uptime: now - started_at,
+            write_delay: flush_delay + FLUSH_MARGIN + (now - requested_at),
+        }
+    }
 }
 
-async fn fetch(client: &mut RemoteWriteClient, path: &str) -> Option<Bytes> {
-    let request = Request::get(client.api_path(path)?);
-    let response = client
-        .send_request(request, Bytes::new(), STATUS_REQUEST_TIMEOUT)
-        .await;
-    Some(response.ok()?.into_body())
+impl ProcessFacts {
+    fn parse(page: &str) -> Option<Self> {
+        find_sample(page, STORAGE_SAMPLE)?;
+        let flush_interval = match find_sample(page, FLUSH_FLAG_SAMPLE) {
+            Some(rest) => humantime::parse_duration(rest.split('"').next()?).ok()?,
+            None => DEFAULT_FLUSH_INTERVAL,
+        };
+
+        Some(Self {
+            start_timestamp: find_sample(page, START_SAMPLE)?.parse().ok()?,
+            uptime: Duration::from_secs(find_sample(page, UPTIME_SAMPLE)?.parse().ok()?),
+            flush_interval,
+        })
+    }
 }
 
-fn parse_uptime(metrics: &[u8]) -> Option<Duration> {
-    let metrics = String::from_utf8_lossy(metrics);
-    metrics.lines().find(|line| line.starts_with(STORAGE_SAMPLE))?;
+/// The rest of the first line that has this `start`.
+fn find_sample<'a>(page: &'a str, start: &str) -> Option<&'a str> {
+    page.lines().find_map(|line| line.strip_prefix(start))
+}
 
-    let seconds = metrics.lines().find_map(|line| line.strip_prefix(UPTIME_SAMPLE))?;
-    seconds.parse().ok().map(Duration::from_secs)
+/// The metrics page has the prefix of the write path. VictoriaMetrics accepts writes with a further `/prometheus`, which
+/// can also be the prefix itself.
+fn metrics_paths(write_path: &str) -> Vec<String> {
+    let prefix = write_path.split_once("/api/v1/").map_or("", |(prefix, _)| prefix);
+    let prefixes = [Some(prefix), prefix.strip_suffix("/prometheus")]
+        .into_iter()
+        .flatten();
+    prefixes.map(|prefix| format!("{prefix}{METRICS_PATH}")).collect()
 }
 
 #[cfg(test)]
@@ -79,11 +186,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_uptime_of_the_server_itself_counts() {
-        let server = b"vm_pending_rows{type=\"storage\"} 0\nvm_app_uptime_seconds 42\n";
+    fn only_the_page_of_the_server_itself_counts() {
+        let proxy = "vm_app_start_timestamp 7\nvm_app_uptime_seconds 42\n";
+        assert_eq!(ProcessFacts::parse(proxy), None);
+        assert_eq!(ProcessFacts::parse("404 page not found"), None);
 
-        assert_eq!(parse_uptime(server), Some(Duration::from_secs(42)));
-        assert_eq!(parse_uptime(b"vmauth_concurrent_requests_current 0\nvm_app_uptime_seconds 42\n"), None);
-        assert_eq!(parse_uptime(b"404 page not found"), None);
+        for (flag, seconds) in [(None, 5), (Some("1m30s"), 90), (Some("1h0m0s"), 3600)] {
+            let mut page = format!("vm_pending_rows{{type=\"storage\"}} 0\n{proxy}");
+            if let Some(value) = flag {
+                page += &format!("{FLUSH_FLAG_SAMPLE}{value}\", is_set=\"true\"}} 1\n");
+            }
+
+            let expected = ProcessFacts {
+                start_timestamp: 7,
+                uptime: Duration::from_secs(42),
+                flush_interval: Duration::from_secs(seconds),
+            };
+            assert_eq!(ProcessFacts::parse(&page), Some(expected));
+        }
+    }
+
+    #[test]
+    fn the_metrics_page_is_found_from_each_write_path() {
+        for (write_path, expected) in [
+            ("/api/v1/write?extra_label=a=b", &["/metrics"][..]),
+            ("/vm/api/v1/push", &["/vm/metrics"]),
+            ("/prometheus/api/v1/write", &["/prometheus/metrics", "/metrics"]),
+            ("/write", &["/metrics"]),
+        ] {
+            assert_eq!(metrics_paths(write_path), expected);
+        }
     }
 }

@@ -72,6 +72,11 @@ pub trait DeliveryObserver: Send + Sync {
     /// Parses the watermark in a message. `None` if it is invalid, is only a probe, or belongs to another mesh.
     fn parse_watermark(self: Arc<Self>, json: &[u8]) -> Option<Box<dyn ReceivedWatermark>>;
 
+    /// Whether the batches of `origin` are a replay for a database that this reader lacks. They count as rejected.
+    fn is_for_other_database(&self, _origin: &BatchOrigin) -> bool {
+        false
+    }
+
     /// Called before `batch` first goes to the next hop. `ack_requester` is the agent that has asked for an
     /// acknowledgement of its message. The ACK waits for the future, which must complete within seconds.
     fn keep_copy_if_needed(

@@ -210,6 +210,7 @@ impl IncomingMessageProcessor {
         let mut record = batches.first().and_then(|first| self.report_arrival(message, first));
         let mut pending_originals = 0;
         let mut content = AcceptedContent::default();
+        let mut has_skipped_batches = false;
 
         for mut decoded in batches {
             if let Some(record) = &mut record {
@@ -223,6 +224,12 @@ impl IncomingMessageProcessor {
                 record.lines += decoded.batch.line_count();
             }
 
+            let origin = decoded.batch.origin.as_ref();
+            if origin.is_some_and(|origin| self.hooks.observer.is_for_other_database(origin)) {
+                has_skipped_batches = true;
+                continue;
+            }
+
             if let Some(check) = sender_check {
                 content.dead_letters.extend(check.restrict_batch(&mut decoded));
             }
@@ -230,7 +237,7 @@ impl IncomingMessageProcessor {
         }
 
         if let Some(record) = &mut record
-            && !content.dead_letters.is_empty()
+            && (has_skipped_batches || !content.dead_letters.is_empty())
         {
             let accepted_lines = content.batches.iter().map(Batch::line_count).sum();
             record.rejected_lines = record.lines.saturating_sub(accepted_lines);

@@ -37,7 +37,7 @@ fn a_released_spool_opens_whole_and_delivers_everything_once() {
         let mut prefixes = vec!["far", "waiting", "aside"];
         mesh.spool("edge", "retry");
         if list(&before["spool"]["links"]).any(|link| link["held"]["lines"] == LINES) {
-            mesh.spool("edge", "replay --link held --from 3650d");
+            mesh.spool("edge", "replay --link held --from 3650d --allow-loss");
             prefixes.push("held");
         }
         for (agent, link) in [(&edge, "down"), (&edge, "held"), (&edge, "aside"), (&hub, "graphite")] {

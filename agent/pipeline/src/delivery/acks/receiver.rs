@@ -109,7 +109,7 @@ impl AckReplyHandler {
         }
         self.spool.submit_reader_ack_report(&reply.report());
         self.acks.on_reply(reply);
-        for request in &reply.replays {
+        for request in reply.replays.iter().chain(&reply.database_replays) {
             self.replays.on_request(request, self.clock.now());
         }
     }

@@ -307,7 +307,10 @@ impl AckReplier {
             reply.sent_ms = Some(clock.now());
             reply.spool = self.watermark_tracker.describe_own_spool(&sender);
             reply.pace = self.pacer.as_ref().and_then(ReaderPace::from_pacer);
-            reply.replays = self.replays.requests_for(&sender, clock.now());
+
+            let requests = self.replays.requests_for(&sender, clock.now()).into_iter();
+            (reply.replays, reply.database_replays) =
+                requests.partition(|request| request.database.is_none());
 
             // No message has arrived since this node started, but its records have the agent's earlier runs.
             if !reply.has_runs() {

@@ -63,6 +63,9 @@ pub struct AckReply {
     pub(super) spool: Option<ReaderSpoolWatermark>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) replays: Vec<ReplayRequest>,
+    /// The requests for one database. They have their own key, because 0.7.0 would replay them to all databases.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) database_replays: Vec<ReplayRequest>,
     /// Present if the reader knows how fast Graphite can store a backlog, and acknowledges it no faster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pace: Option<ReaderPace>,

@@ -11,7 +11,7 @@ use forwarder::pace::{CacheFeedback, PaceUsage};
 use tokio::time::Instant;
 use topology::catch_up::DATABASE_FLOOR;
 
-use super::QUERY_RANGE;
+use super::render_api::QUERY_RANGE;
 use super::reports::InstanceReports;
 
 /// The target, as a fraction of a known limit.

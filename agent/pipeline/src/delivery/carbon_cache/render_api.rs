@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use serde::Deserialize;
 use topology::model::GraphiteWebSettings;
 
-use super::relays::{RelayDropCounter, convert_total_to_counts};
-
+/// The range of each query. It is within the finest archive of the usual retentions.
+pub(super) const QUERY_RANGE: Duration = Duration::from_secs(3600);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
@@ -26,7 +26,7 @@ pub struct RenderApiSeries {
 
 impl RenderApiSeries {
     /// The instance name in a target such as `PREFIX.agents.INSTANCE.errors`, or in one of carbon-relay-ng.
-    pub fn instance_name(&self, prefix: &str) -> &str {
+    pub(super) fn instance_name(&self, prefix: &str) -> &str {
         let name = match self.target.strip_prefix(prefix) {
             Some(path) => path.split('.').nth(2),
             None => self
@@ -38,15 +38,25 @@ impl RenderApiSeries {
     }
 
     /// Whether the target ends with the segments of `name`, or has them before its last segment.
-    pub fn has_name(&self, name: &str) -> bool {
+    pub(super) fn has_name(&self, name: &str) -> bool {
         let parent = self.target.rsplit_once('.').map_or("", |(parent, _)| parent);
         [&self.target, parent]
             .iter()
             .any(|path| path.strip_suffix(name).is_some_and(|start| start.ends_with('.')))
     }
 
+    /// Whether it has any value in the queried range.
+    pub(super) fn has_values(&self) -> bool {
+        self.datapoints.iter().any(|(value, _)| value.is_some())
+    }
+
+    /// The precision of the timestamps.
+    pub(super) fn step(&self) -> Duration {
+        self.age_relative_to_newest(self.datapoints.len().saturating_sub(2))
+    }
+
     /// The age of the data point at `index`.
-    pub fn age_relative_to_newest(&self, index: usize) -> Duration {
+    pub(super) fn age_relative_to_newest(&self, index: usize) -> Duration {
         let (_, newest) = self.datapoints[self.datapoints.len() - 1];
         let (_, timestamp) = self.datapoints[index];
         Duration::from_secs(newest.abs_diff(timestamp))
@@ -55,12 +65,11 @@ impl RenderApiSeries {
 
 /// Queries graphite-web. Implemented by [`HttpRenderApi`] and by the simulated Graphite.
 pub trait RenderApi: Send + Sync {
-    /// The series that match the `targets`, over the last `hours`. The drops of a relay are counts per report.
+    /// The series that match the `targets`, over the last hour.
     fn fetch<'a>(
         &'a self,
         web: &'a GraphiteWebSettings,
         targets: &'a [String],
-        hours: u32,
     ) -> BoxFuture<'a, Result<Vec<RenderApiSeries>>>;
 }
 
@@ -73,11 +82,9 @@ impl RenderApi for HttpRenderApi {
         &'a self,
         web: &'a GraphiteWebSettings,
         targets: &'a [String],
-        hours: u32,
     ) -> BoxFuture<'a, Result<Vec<RenderApiSeries>>> {
         Box::pin(async move {
-            let mut url =
-                format!("{}/render?format=json&noCache=true&from=-{hours}h", web.url.expose_secrets());
+            let mut url = format!("{}/render?format=json&noCache=true&from=-1h", web.url.expose_secrets());
             for target in targets {
                 url += &format!("&target={target}");
             }
@@ -98,11 +105,6 @@ impl RenderApi for HttpRenderApi {
                 .map_err(|_| anyhow!("the response is not from its render API"))?;
 
             series.retain(|series| web.includes_instance(series.instance_name(&web.prefix)));
-            for series in &mut series {
-                if RelayDropCounter::of(series).is_some_and(|counter| counter.is_total) {
-                    convert_total_to_counts(series);
-                }
-            }
             Ok(series)
         })
     }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
 
+use super::counters::OVERFLOW;
 use super::render_api::RenderApiSeries;
 use crate::delivery::replay::ReportedLoss;
 use crate::delivery::replay::state::ContactBreakCause;
 
-const SIZE: &str = "cache.size";
+pub(super) const SIZE: &str = "cache.size";
 /// Only go-carbon reports its limit.
-const MAX_SIZE: &str = "cache.maxSize";
-const OVERFLOW: &str = "cache.overflow";
+pub(super) const MAX_SIZE: &str = "cache.maxSize";
 /// The number of series in the cache, and the writes per interval. The first name is that of carbon-cache.
 const CACHED_SERIES: [&str; 2] = ["cache.queues", "cache.metrics"];
 const UPDATES: [&str; 2] = ["updateOperations", "persister.updateOperations"];
@@ -28,12 +28,9 @@ const NEARLY_FULL: f64 = 0.9;
 /// A cache with fewer series is keeping up, and its update rate does not show its capacity.
 const MIN_SERIES_FOR_PASS_TIME: f64 = 1000.0;
 
-/// The targets to query.
+/// The targets to query, besides the drop counters.
 pub(super) fn targets(prefix: &str) -> Vec<String> {
-    let names = [SIZE, MAX_SIZE, OVERFLOW]
-        .into_iter()
-        .chain(CACHED_SERIES)
-        .chain(UPDATES);
+    let names = [SIZE, MAX_SIZE].into_iter().chain(CACHED_SERIES).chain(UPDATES);
     names.map(|name| format!("{prefix}.agents.*.{name}")).collect()
 }
 
@@ -197,18 +194,11 @@ impl InstanceReports {
         Duration::try_from_secs_f64(series / updates_per_interval * interval as f64).ok()
     }
 
-    /// The period in which the cache has dropped metrics, according to the reports after the timestamp `since`.
-    pub(super) fn find_overflow(&self, since: i64, now: WallTime) -> Option<ReportedLoss> {
+    /// The period in which the cache was nearly full and its reports are incomplete, after the timestamp `since`.
+    pub(super) fn find_unreported_overflow(&self, since: i64, now: WallTime) -> Option<ReportedLoss> {
         let interval = self.interval();
 
         let mut timestamps = Vec::new();
-        for (&time, &count) in &self.overflows {
-            if count > 0.0 {
-                // The reports before this one may have been dropped.
-                let previous_report = self.overflows.range(..time).next_back();
-                timestamps.push((previous_report.map_or(time - interval, |(&time, _)| time), time));
-            }
-        }
         for ((earlier, earlier_size), (later, later_size)) in self.consecutive_sizes() {
             let is_nearly_full = self
                 .max_size()

@@ -3,8 +3,8 @@ use forwarder::pace::{BacklogState, CacheFeedback, Traffic};
 use topology::catch_up::{CatchUpPolicy, PaceSettings};
 use topology::model::{HttpUrl, TlsClientSettings};
 
-use super::relays::convert_total_to_counts;
 use super::*;
+use crate::delivery::replay::ReportedLoss;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// Stands for a missing report.
@@ -225,30 +225,41 @@ async fn a_window_is_short_if_it_does_not_cover_two_passes() {
     }
 }
 
-#[test]
-fn an_overflow_is_found_once_even_if_it_has_dropped_its_own_report() {
+#[tokio::test]
+async fn an_overflow_is_found_once_even_if_it_has_dropped_its_own_report() {
     let now = Clock::system().now();
     let mut reported = go_carbon("a", &[0.0, 0.0, 5e5, 0.0, 0.0, 0.0]);
     reported[2] = series("a", "cache.overflow", &[0.0, 0.0, 7.0, 0.0, 0.0, 0.0]);
     let unreported = go_carbon("a", &[0.0, 9.5e5, MISSING, 0.0, 0.0, 0.0]);
 
     for response in [reported, unreported] {
-        let instance = &reports::parse(&response, "carbon")[0];
-        let overflow = instance.find_overflow(0, now).unwrap();
+        let [overflow] = &find_losses(&response, &[], 0, now)[..] else {
+            panic!("expected one loss")
+        };
+        assert_eq!(overflow.cause, ContactBreakCause::CacheOverflow);
         assert!(
             now.since(overflow.range.first) >= MINUTE * 5 && now.since(overflow.range.last) <= MINUTE * 2,
             "{overflow:?}"
         );
-        assert_eq!(instance.find_overflow(overflow.last_report, now), None);
+        assert_eq!(find_losses(&response, &[], overflow.last_report, now), []);
     }
 
     let restarted = go_carbon("a", &[5e5, 5e5, MISSING, 0.0]);
-    assert_eq!(reports::parse(&restarted, "carbon")[0].find_overflow(0, now), None);
+    assert_eq!(find_losses(&restarted, &[], 0, now), []);
 }
 
-/// The causes of the losses in `response`, with servers whose contact has been unbroken for these minutes.
 fn loss_causes(response: &[RenderApiSeries], contact_minutes: &[Option<u32>]) -> Vec<ContactBreakCause> {
-    let now = Clock::system().now();
+    let losses = find_losses(response, contact_minutes, 0, Clock::system().now());
+    losses.iter().map(|loss| loss.cause).collect()
+}
+
+/// The losses in `response`, with servers whose contact has been unbroken for these minutes.
+fn find_losses(
+    response: &[RenderApiSeries],
+    contact_minutes: &[Option<u32>],
+    since: i64,
+    now: WallTime,
+) -> Vec<ReportedLoss> {
     let evidence = LossEvidence {
         response,
         web: &Writer::new(1).follower.web,
@@ -259,7 +270,7 @@ fn loss_causes(response: &[RenderApiSeries], contact_minutes: &[Option<u32>]) ->
             .collect(),
         now,
     };
-    evidence.find_losses(0).iter().map(|loss| loss.cause).collect()
+    evidence.find_losses(since)
 }
 
 /// One cache per word, and one minute per character, with `.` for a missing report.
@@ -290,7 +301,10 @@ async fn a_gap_in_the_reports_is_a_loss_only_if_the_connection_did_not_show_it()
         ("has just started", "xxxx......", &[Some(2)], &[]),
         ("restarted", "xxxx....xx", &[Some(3)], &[]),
         ("one shard of a ring is down", "xxxx... xxxxxxx", &[None, Some(60)], &[]),
-        ("never reports", ".......", &[Some(60)], &[]),
+        ("down behind a relay for hours", ".......", &[Some(4)], &[ReportsStopped]),
+        ("has just started after hours", ".......", &[Some(2)], &[]),
+        ("down for hours", ".......", &[None], &[]),
+        ("retired long ago", "....... xxxxxxx", &[Some(60)], &[]),
     ] {
         assert_eq!(loss_causes(&caches(reports), contact_minutes), expected, "{case}");
     }
@@ -311,13 +325,11 @@ async fn the_drops_of_each_relay_are_losses() {
         (ng, [0.0, 0.0, 1.0], true),
         (ng, [1.0, 1.0, 1.0], false),
     ] {
-        let mut relay = RenderApiSeries { target: target.to_owned(), ..series("", "", &values) };
-        assert_eq!(relay.instance_name("carbon"), "r");
-        if target != python {
-            convert_total_to_counts(&mut relay);
-        }
+        let mut response = [RenderApiSeries { target: target.to_owned(), ..series("", "", &values) }];
+        assert_eq!(response[0].instance_name("carbon"), "r");
+        counters::convert_to_drop_counts(&mut response, "carbon");
         assert_eq!(
-            loss_causes(&[relay], &[Some(60)]) == [ContactBreakCause::RelayDrops],
+            loss_causes(&response, &[Some(60)]) == [ContactBreakCause::RelayDrops],
             is_loss,
             "{target} {values:?}"
         );
@@ -361,4 +373,62 @@ async fn a_cache_whose_reports_have_left_the_queried_range_is_still_down() {
         now: Clock::system().now(),
     };
     assert!(evidence.has_silent_cache("0") && !evidence.has_silent_cache("1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_drops_of_a_relay_are_replayed_even_if_no_cache_reports() {
+    let mut writer = Writer::new(1);
+    writer.step([0, 0], &behind_relay(&[0.0, 9.0])[3..]).await;
+    writer.step([0, 0], &[]).await;
+    writer.step([0, 0], &behind_relay(&[0.0, 9.0, MISSING])[3..]).await;
+    assert_eq!(writer.ongoing_loss(), Some(ContactBreakCause::RelayDrops));
+
+    writer.step([0, 0], &behind_relay(&[0.0, 9.0, 0.0])[3..]).await;
+    assert_eq!(writer.ongoing_loss(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_series_are_replayed_once_carbon_has_stopped_dropping_them() {
+    let mut writer = Writer::new(1);
+    let counts = [0.0, 900.0, 400.0, 0.0];
+
+    for (reports, is_dropping) in [(2, true), (3, true), (4, false)] {
+        let response = [
+            series("a", "cache.size", &vec![0.0; reports]),
+            series("a", "droppedCreates", &counts[..reports]),
+        ];
+        writer.step([0, 0], &response).await;
+        assert_eq!(writer.ongoing_loss(), is_dropping.then_some(ContactBreakCause::CreatesThrottled));
+    }
+    assert_eq!(writer.follower.replays.last_replayed_report("c1"), Some(1_800_000_120));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_series_wait_for_a_later_count_even_if_carbon_cannot_report_its_size() {
+    let mut writer = Writer::new(1);
+    writer
+        .step([0, 0], &[series("a", "droppedCreates", &[900.0, MISSING])])
+        .await;
+    assert_eq!(writer.ongoing_loss(), Some(ContactBreakCause::CreatesThrottled));
+
+    writer
+        .step([0, 0], &[series("a", "droppedCreates", &[900.0, 0.0])])
+        .await;
+    assert_eq!(writer.ongoing_loss(), None);
+}
+
+#[tokio::test]
+async fn a_silence_limits_the_watermark_from_the_first_contact() {
+    let now = Clock::system().now();
+    for (reports, silent_minutes) in [("xxxxxxx", None), ("xx.....", Some(5)), (".......", Some(60))] {
+        let response = caches(reports);
+        let evidence = LossEvidence {
+            response: &response,
+            web: &Writer::new(1).follower.web,
+            caches: &reports::parse(&response, "carbon"),
+            contact_times: vec![Some(now)],
+            now,
+        };
+        assert_eq!(evidence.coverage().silent_since, silent_minutes.map(|minutes| now - MINUTE * minutes));
+    }
 }

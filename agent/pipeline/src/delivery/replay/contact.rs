@@ -104,7 +104,7 @@ impl LinkContactObserver {
             coordinator.on_durability_event(link, &server.to_string(), event, clock.now());
         });
 
-        if matches!(event, DurabilityEvent::Uptime(_)) && replays.has_break_awaiting_replay() {
+        if matches!(event, DurabilityEvent::Running { .. }) && replays.has_break_awaiting_replay() {
             replays.break_recorded.notify_one();
         }
     }
@@ -122,8 +122,17 @@ impl ReplayManager {
 
     fn on_delivery(&self, watched: WatchedServer, clock: &Clock) {
         let mut servers = self.watches.servers.lock();
+        let WatchedServer { link, server, .. } = &watched;
+
+        // The old address stays watched, so a name that alternates between two addresses moves only once.
+        let has_new_address =
+            !servers.contains_key(&watched) && servers.keys().any(|other| other.is(link, server));
         self.update_coordinator(|coordinator| {
-            coordinator.record_delivery(&watched.link, &watched.server, clock.now())
+            if has_new_address {
+                coordinator.record_break(link, server, ContactBreakCause::Moved, clock.now());
+                self.break_recorded.notify_one();
+            }
+            coordinator.record_delivery(link, server, clock.now());
         });
 
         if let Some(state) = servers.get_mut(&watched) {

@@ -1,16 +1,17 @@
 //! Turns each break in the contact with a Graphite server into a replay request, and tracks the requests. No I/O.
 
 mod holders;
-mod renamed_links;
+mod moves;
 mod reported_losses;
+mod uptime;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forwarder::sink::prometheus::DurabilityEvent;
 use forwarder::{TimeRange, WallTime};
 use tokio::time::Instant;
 
+use super::ReportCoverage;
 use super::contact::WatchedServer;
 use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
 use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
@@ -29,8 +30,10 @@ const MAX_HISTORY_ENTRIES: usize = 100;
 const MAX_MANUAL_REPLAYS: usize = 8;
 /// A site that was cut off for long may have more requests. The oldest go first.
 const MAX_REQUESTS_PER_REPLY: usize = 256;
-/// VictoriaMetrics is unreachable if it has neither confirmed more samples nor proved to be running for this long.
-const UNCHECKED_DELIVERY_AGE: Duration = Duration::from_secs(60);
+/// A replay that the counters should confirm counts as delivered after this long without them.
+const MAX_REPORT_WAIT: Duration = Duration::from_secs(5 * 60);
+/// The spool selects deliveries from a little before the start of a replay.
+const CONFIRMATION_MARGIN: Duration = Duration::from_secs(5);
 
 /// The writer's side of all replays.
 #[derive(Debug, Default)]
@@ -44,6 +47,8 @@ pub(super) struct ReplayCoordinator {
     contact_since: BTreeMap<String, WallTime>,
     /// The links whose remote write database stores samples before it confirms them.
     durable_links: BTreeSet<String>,
+    /// By link, for those with `graphite_web`.
+    pub(super) report_coverage: BTreeMap<String, ReportCoverage>,
 }
 
 /// The clock of an agent, according to its latest watermark.
@@ -54,7 +59,7 @@ struct AgentClockSample {
 }
 
 impl ReplayCoordinator {
-    pub(super) fn reconfigure(&mut self, plan: NodeReplaySettings) {
+    pub(super) fn reconfigure(&mut self, plan: NodeReplaySettings, now: WallTime) {
         self.state
             .agent_spools
             .retain(|agent, _| plan.has_manual_source(agent));
@@ -64,15 +69,19 @@ impl ReplayCoordinator {
                 source.state = ReplaySourceState::Expired;
             }
         }
-        self.state
-            .held_by_ms
-            .retain(|holder, _| holder.is_empty() || plan.has_manual_source(holder));
+        self.state.held_by_ms.retain(|holder, _| {
+            holder.is_empty()
+                || holder == holders::OWN_LINKS
+                || *holder == plan.node
+                || plan.has_manual_source(holder)
+        });
         self.durable_links.retain(|link| {
             plan.database_links
                 .get(link)
                 .is_some_and(LinkReplaySettings::is_remote_write)
         });
         self.plan = plan;
+        self.follow_moves(now);
     }
 
     fn window_of(&self, link: &str) -> Option<Duration> {
@@ -101,9 +110,15 @@ impl ReplayCoordinator {
         self.state = DatabaseRecoveryHistory { has_stopped_cleanly: false, ..saved_state };
         self.restore_holders(cause == ContactBreakCause::WriterStopped);
 
+        self.follow_moves(now);
+
         for (link, servers) in self.state.delivered_ms.clone() {
-            // VictoriaMetrics will tell whether it has restarted.
+            // The uptime will tell whether the database has restarted. There may be later deliveries than the saved one.
             if self.is_remote_write_link(&link) {
+                for (server, &delivered_at) in &servers {
+                    self.record_remote_write_delivery(&link, server, delivered_at);
+                    self.record_delivery(&link, server, now);
+                }
                 continue;
             }
 
@@ -150,45 +165,13 @@ impl ReplayCoordinator {
         let first_ms = delivered_at - window;
 
         // Competing consumers deliver for a while longer when all are stopped in turn, and may not return.
-        let last_ms = if matches!(cause, ContactBreakCause::WriterStopped | ContactBreakCause::Restarted) {
+        let last_ms = if cause == ContactBreakCause::WriterStopped {
             now.min(delivered_at + window)
         } else {
             now
         };
 
         self.record_loss(link, server, cause, TimeRange { first: first_ms, last: last_ms }, now);
-    }
-
-    /// Follows the remote write database of `link`, and requests a replay if it has restarted too soon after a delivery.
-    pub(super) fn on_durability_event(
-        &mut self,
-        link: &str,
-        server: &str,
-        event: DurabilityEvent,
-        now: WallTime,
-    ) {
-        match event {
-            DurabilityEvent::Delivered => self.record_delivery(link, server, now),
-            DurabilityEvent::Stored => drop(self.take_last_delivery(link, server)),
-            DurabilityEvent::Durable => {
-                self.durable_links.insert(link.to_owned());
-                self.take_last_delivery(link, server);
-            }
-            DurabilityEvent::Uptime(uptime) => {
-                self.durable_links.remove(link);
-
-                // The uptime is rounded down, so the start may have been a little earlier.
-                let started_at = now - uptime;
-                let delivered_at = self
-                    .state
-                    .delivered_ms
-                    .get(link)
-                    .and_then(|servers| servers.get(server));
-                if delivered_at.is_some_and(|&time| time < started_at) {
-                    self.record_break(link, server, ContactBreakCause::Restarted, now);
-                }
-            }
-        }
     }
 
     /// Requests a replay of the deliveries to `server` in `range`.
@@ -230,6 +213,7 @@ impl ReplayCoordinator {
         }
 
         self.state.restarts.insert(0, restart);
+        self.needs_saving = true;
         self.request_replay(0, now);
     }
 
@@ -252,7 +236,6 @@ impl ReplayCoordinator {
 
     /// Call this about once per second.
     pub(super) fn tick(&mut self, now: WallTime) {
-        self.follow_renamed_links(now);
         self.follow_ongoing_losses(now);
 
         for index in 0..self.state.restarts.len() {
@@ -274,12 +257,13 @@ impl ReplayCoordinator {
     }
 
     fn request_replay(&mut self, index: usize, now: WallTime) {
-        let restart = &mut self.state.restarts[index];
-        if restart.is_ongoing {
+        if self.state.restarts[index].is_ongoing {
             return;
         }
 
-        let sources = match self.plan.automatic_sources(&restart.link) {
+        let sources = self.sources_for(&self.state.restarts[index]);
+        let restart = &mut self.state.restarts[index];
+        let sources = match sources {
             Ok(sources) => sources,
             Err(obstacle) => return restart.mark_unverified(obstacle.to_owned(), now),
         };
@@ -293,8 +277,11 @@ impl ReplayCoordinator {
         );
 
         let mut replay =
-            new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, sources, now);
+            new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, &sources, now);
         replay.link = Some(restart.link.clone());
+        if self.plan.has_several_databases {
+            replay.database = self.plan.database_links.get(&restart.link).map(|link| link.database);
+        }
         let mut has_evidence = !self.plan.has_competitors || restart.cause.proves_loss();
         for replaced in self
             .state
@@ -307,6 +294,7 @@ impl ReplayCoordinator {
 
         restart.state = RestartRecoveryState::Replaying;
         restart.replay = Some(replay.id);
+        restart.replay_delivered_ms = None;
         self.state.restarts[index].reason = self.describe_unheld_deliveries(replay.first_ms);
 
         self.state.replays.insert(0, replay);
@@ -315,31 +303,28 @@ impl ReplayCoordinator {
         replay.awaits_evidence = !has_evidence && replay.has_source(&self.plan.node);
     }
 
-    /// This node's backlogs whose replays have not finished, or may be requested once the database is back.
-    pub(super) fn own_links_awaiting_replay(&self, now: WallTime) -> Vec<String> {
-        let sources = self.state.replays.iter().flat_map(|replay| &replay.sources);
-        let own_sources =
-            sources.filter(|source| source.agent == self.plan.node && source.state.is_pending());
-        let mut backlogs: Vec<_> = own_sources.map(|source| source.backlog.clone()).collect();
-
+    /// By backlog of this node, the start of the deliveries that a replay needs, or may need soon.
+    pub(super) fn own_copies_needed_since(&self) -> BTreeMap<String, WallTime> {
+        let mut needed_since = BTreeMap::new();
         for (link, settings) in &self.plan.database_links {
-            let mut delivery_times = self
-                .state
-                .delivered_ms
-                .get(link)
-                .into_iter()
-                .flat_map(BTreeMap::values);
-            let is_unchecked = settings.is_remote_write()
-                && delivery_times.any(|&time| now.since(time) >= UNCHECKED_DELIVERY_AGE);
-            if is_unchecked || self.find_ongoing_loss(link).is_some() {
-                let own_sources = settings
-                    .sources
-                    .iter()
-                    .filter(|source| source.agent == self.plan.node);
-                backlogs.extend(own_sources.map(|source| source.backlog.clone()));
+            let since = match self.replay_start(link) {
+                _ if self.find_ongoing_loss(link).is_some() => WallTime::MIN,
+                Some(start) if settings.is_remote_write() => start - CONFIRMATION_MARGIN,
+                _ => continue,
+            };
+            let own_sources = settings
+                .sources
+                .iter()
+                .filter(|source| source.agent == self.plan.node);
+            needed_since.extend(own_sources.map(|source| (source.backlog.clone(), since)));
+        }
+
+        for source in self.state.replays.iter().flat_map(|replay| &replay.sources) {
+            if source.agent == self.plan.node && source.state.is_pending() {
+                needed_since.insert(source.backlog.clone(), WallTime::MIN);
             }
         }
-        backlogs
+        needed_since
     }
 
     /// A source holds back its own watermark too, but only once the request has reached it.
@@ -347,14 +332,14 @@ impl ReplayCoordinator {
         // A consumer has only one link.
         let is_affected = |name: &str| name == link || self.plan.tracks_holders;
 
-        for loss in self
-            .state
-            .restarts
-            .iter()
-            .filter(|restart| restart.is_ongoing && is_affected(&restart.link))
-        {
+        let open_losses = self.state.restarts.iter().filter(|restart| {
+            is_affected(&restart.link) && (restart.is_ongoing || restart.awaits_next_report())
+        });
+        let silences = self.report_coverage.iter().filter(|(name, _)| is_affected(name));
+        let silence_starts = silences.filter_map(|(_, coverage)| coverage.silent_since);
+        if let Some(limit) = open_losses.map(|loss| loss.first_ms).chain(silence_starts).min() {
             for watermark in watermarks.values_mut() {
-                *watermark = loss.first_ms.min(*watermark);
+                *watermark = limit.min(*watermark);
             }
         }
 
@@ -413,6 +398,16 @@ impl ReplayCoordinator {
                 return restart.mark_unverified(reason, now);
             }
 
+            // What has dropped the metrics may drop their replay too.
+            let delivered_at = *restart.replay_delivered_ms.get_or_insert(now);
+            let coverage = self.report_coverage.get(&restart.link);
+            if matches!(restart.cause, ContactBreakCause::CreatesThrottled | ContactBreakCause::RelayDrops)
+                && coverage.is_some_and(|coverage| coverage.counted_until < delivered_at)
+                && now.since(delivered_at) < MAX_REPORT_WAIT
+            {
+                return;
+            }
+
             tracing::info!(link = restart.link, server = restart.server, "the replay is delivered");
             restart.state = RestartRecoveryState::Replayed;
             restart.ended_ms = Some(now);
@@ -434,7 +429,7 @@ impl ReplayCoordinator {
         }
 
         let range = TimeRange { first: restart.first_ms, last: restart.last_ms };
-        let Some(replay) = self.find_complete_manual_replay(range) else {
+        let Some(replay) = self.find_complete_manual_replay(range, Some(&restart.link)) else {
             return;
         };
 
@@ -445,14 +440,20 @@ impl ReplayCoordinator {
         restart.reason = None;
     }
 
-    /// The ID of an operator's replay in which every source has delivered all of `range` again.
-    pub(super) fn find_complete_manual_replay(&self, range: TimeRange) -> Option<u32> {
+    /// The ID of an operator's replay in which every source has delivered all of `range` again, to the database of `link`
+    /// or else to Graphite.
+    pub(super) fn find_complete_manual_replay(&self, range: TimeRange, link: Option<&str>) -> Option<u32> {
+        let settings = link.and_then(|link| self.plan.database_links.get(link));
         for replay in self.state.replays.iter().filter(|replay| replay.is_manual()) {
             let covers_range =
                 replay.first_ms <= range.first && range.last <= replay.last_ms.min(replay.started_ms);
             let covers_all_sites =
                 replay.is_for_all_sites || replay.sources.len() >= self.plan.manual_sources.len();
+            let covers_database = replay
+                .database
+                .is_none_or(|tag| settings.map_or(tag.is_graphite(), |settings| settings.database == tag));
             if covers_range
+                && covers_database
                 && covers_all_sites
                 && self.describe_unheld_deliveries(range.first).is_none()
                 && replay
@@ -470,9 +471,15 @@ impl ReplayCoordinator {
         &mut self,
         range: TimeRange,
         site: Option<&str>,
+        link: Option<&str>,
         now: WallTime,
     ) -> Result<u32, String> {
-        let NodeReplaySettings { node, manual_sources, .. } = &self.plan;
+        let node = &self.plan.node;
+        let (database, manual_sources) = match link.map(|link| self.plan.manual_sources_for(link)) {
+            Some(Some((database, sources))) => (Some(database), sources),
+            Some(None) => return Err(format!("{node} has no such link to a database")),
+            None => (None, self.plan.manual_sources.clone()),
+        };
         if manual_sources.is_empty() {
             return Err(format!(
                 "{node} has no Graphite link and no agents to ask: run this command on a consumer, or use `packetboat spool replay`"
@@ -501,6 +508,8 @@ impl ReplayCoordinator {
 
         let replay = ReplayRequestProgress {
             is_for_all_sites: site.is_none(),
+            // A consumer with one database has nothing to leave out.
+            database: database.filter(|_| !self.plan.tracks_holders),
             ..new_replay(range, &sources, now)
         };
         let id = replay.id;
@@ -542,6 +551,7 @@ impl ReplayCoordinator {
                     last_ago_ms: saturating_millis(now.since(replay.last_ms)),
                     lost_ago_ms: saturating_millis(now.since(replay.started_ms)),
                     window_ms: window.map_or(0, saturating_millis),
+                    database: replay.database.filter(|_| agent != self.plan.node),
                 });
             }
         }
@@ -648,6 +658,11 @@ impl ReplayRequestProgress {
 }
 
 impl GraphiteRestartRecord {
+    /// Whether its replay has been delivered, and the counters have yet to show that nothing of it was dropped.
+    pub fn awaits_next_report(&self) -> bool {
+        self.state == RestartRecoveryState::Replaying && self.replay_delivered_ms.is_some()
+    }
+
     fn new(link: &str, server: &str, cause: ContactBreakCause, range: TimeRange, now: WallTime) -> Self {
         Self {
             link: link.to_owned(),
@@ -662,6 +677,7 @@ impl GraphiteRestartRecord {
             replay: None,
             ended_ms: None,
             reason: None,
+            replay_delivered_ms: None,
         }
     }
 
@@ -707,6 +723,7 @@ fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -
         failed_attempts: 0,
         awaits_evidence: false,
         is_for_all_sites: false,
+        database: None,
         sources: sources.iter().map(initial_progress).collect(),
     }
 }

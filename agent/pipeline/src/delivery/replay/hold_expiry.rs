@@ -15,6 +15,8 @@ use crate::delivery::acks::AckTracker;
 
 /// Readers that have kept up for this long have received a current watermark, and responded with their requests.
 const REQUEST_DELAY: Duration = MAX_CLOCK_UNCERTAINTY;
+/// A site selects a replay by the time of this node's acknowledgement, so it would miss a batch that was delivered much later.
+const MAX_DELAY_FOR_SITE_REPLAY: Duration = Duration::from_secs(30);
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Suspends and resumes the expiry of each link.
@@ -39,8 +41,18 @@ impl HoldExpiryGuard {
             .read_with_consistency(ReadConsistency::Recent, |spool| spool.report())
             .await?;
 
-        let mut links = self.replays.coordinator.lock().own_links_awaiting_replay(now);
+        let mut held_since = self.replays.coordinator.lock().own_copies_needed_since();
         for link in report.links {
+            if link
+                .oldest_ms
+                .is_some_and(|time| now.since(time) > MAX_DELAY_FOR_SITE_REPLAY)
+            {
+                self.replays
+                    .coordinator
+                    .lock()
+                    .record_late_deliveries(&link.name, now);
+            }
+
             let Some(is_queue_read) = self.acks.is_queue_read(&link.name) else {
                 continue;
             };
@@ -56,12 +68,12 @@ impl HoldExpiryGuard {
                 *out_of_contact_at = Instant::now();
             }
             if out_of_contact_at.elapsed() < REQUEST_DELAY {
-                links.push(link.name);
+                held_since.insert(link.name, WallTime::MIN);
             }
         }
 
         let suspend = move |spool: &mut spool::Spool| {
-            spool.suspend_hold_expiry(links.clone());
+            spool.suspend_hold_expiry(held_since.clone());
             Ok(())
         };
         self.spool

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::{Clock, TimeRange, WallTime};
+use forwarder::{Clock, DatabaseTag, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::{
     BatchSelection, ReadConsistency, ReplaySelection, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
@@ -40,6 +40,7 @@ struct ReplayJobState {
     range: TimeRange,
     lost_at: WallTime,
     window: Option<Duration>,
+    database: Option<DatabaseTag>,
     requested_at: Instant,
     /// The number of the request in the spool, once it is queued.
     request_number: Option<u64>,
@@ -75,6 +76,7 @@ impl ReplayJobs {
             range,
             lost_at,
             window: (request.window_ms > 0).then(|| Duration::from_millis(request.window_ms)),
+            database: request.database,
             requested_at: Instant::now(),
             request_number: None,
             delivered_lines: None,
@@ -222,6 +224,7 @@ impl ReplayJobState {
             only_once: stored_range == self.range,
             lost_ms: Some(self.lost_at),
             window: self.window,
+            database: self.database,
             ..ReplaySelection::from_time_range(stored_range.first..=stored_range.last + MAX_RECEIPT_DELAY)
         };
         let change = SpoolChange {

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use forwarder::{TimeRange, WallTime};
+use forwarder::{DatabaseTag, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// A request whose bounds are further apart than this is ignored, because a more recent copy will follow.
@@ -31,6 +31,9 @@ pub(crate) struct ReplayRequest {
     /// The writer's `replay_window`. 0 if an operator has started the replay.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) window_ms: u64,
+    /// The only database that is to get the copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) database: Option<DatabaseTag>,
 }
 
 impl ReplayRequest {

@@ -3,20 +3,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forwarder::DatabaseTag;
 use topology::model::{
-    Agent, BacklogId, Consumer, DatabaseUpstream, Endpoint, GraphiteConfirmMode, NodeMeshContext,
+    Agent, BacklogId, Consumer, DatabaseUpstream, Endpoint, GraphiteConfirmMode, Link, NodeMeshContext,
+    is_same_or_parent_link,
 };
 
 /// The name of the backlog in which a consumer holds its own copies.
 pub const OWN_COPIES_BACKLOG: &str = "held";
-/// VictoriaMetrics writes what it has confirmed to disk within this time.
-const VICTORIA_METRICS_REPLAY_WINDOW: Duration = Duration::from_secs(30);
+/// For remote write, the uptime decides the range of a replay. This is how long a delivery waits for an uptime that the
+/// server hides.
+const REMOTE_WRITE_WINDOW: Duration = Duration::from_secs(600);
 
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReplaySettings {
     pub(super) node: String,
-    /// Whether the node is a consumer without a ring, whose metrics have different holders.
+    /// Whether the node is a consumer that writes straight to its database, so that its metrics have different holders.
     pub(super) tracks_holders: bool,
     /// Whether other nodes write some of the metrics in the node's queue.
     pub(super) has_competitors: bool,
@@ -24,6 +27,10 @@ pub struct NodeReplaySettings {
     pub(super) database_links: BTreeMap<String, LinkReplaySettings>,
     /// The sources for `packetboat replay`.
     pub(super) manual_sources: Vec<UpstreamBacklogRef>,
+    /// Whether the sites have all that this node writes, so that `packetboat replay` needs none of its own sources.
+    leaves_manual_replays_to_sites: bool,
+    /// Whether the node is a consumer with several databases, which requests its automatic replays from the sites too.
+    pub(super) has_several_databases: bool,
     /// The longest `hold` of this node's own sources.
     pub(super) own_hold: Duration,
 }
@@ -31,6 +38,7 @@ pub struct NodeReplaySettings {
 /// A link or a consumer that writes to a database.
 #[derive(Debug, Clone)]
 pub(super) struct LinkReplaySettings {
+    pub(super) database: DatabaseTag,
     /// `None` if automatic replays are off.
     pub(super) window: Option<Duration>,
     /// `None` for remote write.
@@ -52,9 +60,11 @@ pub(super) struct UpstreamBacklogRef {
 }
 
 impl LinkReplaySettings {
-    fn new(database: &DatabaseUpstream, sources: Vec<UpstreamBacklogRef>) -> Self {
-        match database {
+    fn new(name: &str, upstream: &DatabaseUpstream, sources: Vec<UpstreamBacklogRef>) -> Self {
+        let database = DatabaseTag::new(name, upstream.graphite().is_some());
+        match upstream {
             DatabaseUpstream::Graphite(graphite) => Self {
+                database,
                 window: graphite.replay_window,
                 confirm: Some(graphite.confirm),
                 servers: graphite.endpoints.clone(),
@@ -62,7 +72,8 @@ impl LinkReplaySettings {
                 sources,
             },
             DatabaseUpstream::Prometheus(upstream) => Self {
-                window: Some(VICTORIA_METRICS_REPLAY_WINDOW),
+                database,
+                window: Some(REMOTE_WRITE_WINDOW),
                 confirm: None,
                 servers: vec![upstream.url.endpoint.clone()],
                 has_graphite_web: false,
@@ -73,6 +84,10 @@ impl LinkReplaySettings {
 
     pub(super) fn is_remote_write(&self) -> bool {
         self.confirm.is_none()
+    }
+
+    pub(super) fn has_server(&self, server: &str) -> bool {
+        self.servers.iter().any(|endpoint| endpoint.to_string() == server)
     }
 
     pub(super) fn replays_automatically(&self) -> bool {
@@ -93,13 +108,15 @@ impl NodeReplaySettings {
             });
         }
 
-        let link = LinkReplaySettings::new(&consumer.database, sources.clone());
+        let link = LinkReplaySettings::new(&consumer.name, &consumer.database, sources.clone());
         Self {
             node: consumer.name.clone(),
             tracks_holders: true,
             has_competitors: mesh.has_competitors,
             database_links: [(consumer.name.clone(), link)].into(),
             manual_sources: sources,
+            leaves_manual_replays_to_sites: false,
+            has_several_databases: false,
             own_hold: consumer.hold.map_or(Duration::ZERO, |hold| hold.time),
         }
     }
@@ -131,7 +148,7 @@ impl NodeReplaySettings {
                     plan.own_hold = plan.own_hold.max(link.hold.map_or(Duration::ZERO, |hold| hold.time));
                 }
                 plan.database_links
-                    .insert(backlog, LinkReplaySettings::new(database, vec![source]));
+                    .insert(backlog, LinkReplaySettings::new(link.declared_name(), database, vec![source]));
             }
         }
 
@@ -142,6 +159,12 @@ impl NodeReplaySettings {
             .any(|feed| feed.has_end_to_end_acks && feed.has_hold)
         {
             if agent.is_consumer {
+                let first_link = agent.forward.first().map(Link::declared_name);
+                plan.has_several_databases = agent
+                    .forward
+                    .iter()
+                    .any(|link| Some(link.declared_name()) != first_link);
+                plan.leaves_manual_replays_to_sites = true;
                 plan.manual_sources.clear();
             }
             plan.manual_sources.extend(
@@ -177,17 +200,26 @@ impl NodeReplaySettings {
         Some((settings.window?, settings.confirm?))
     }
 
-    /// The links that replay automatically to `server`.
-    pub(super) fn links_replaying_to(&self, server: &str) -> Vec<String> {
-        let mut links = Vec::new();
-        for (link, settings) in &self.database_links {
-            if settings.replays_automatically()
-                && settings.servers.iter().any(|endpoint| endpoint.to_string() == server)
-            {
-                links.push(link.clone());
-            }
+    /// The database behind the link with this declared `name`, and the sources that can replay to it alone.
+    pub(super) fn manual_sources_for(&self, name: &str) -> Option<(DatabaseTag, Vec<UpstreamBacklogRef>)> {
+        let links = self
+            .database_links
+            .iter()
+            .filter(|(backlog, _)| is_same_or_parent_link(name, backlog));
+        let links: Vec<_> = links.map(|(_, settings)| settings).collect();
+        let database = links.first()?.database;
+
+        let mut sources: Vec<_> = self.site_sources().cloned().collect();
+        if !self.leaves_manual_replays_to_sites {
+            let link_sources = links.iter().flat_map(|link| &link.sources);
+            sources.extend(link_sources.filter(|source| source.agent == self.node).cloned());
         }
-        links
+        Some((database, sources))
+    }
+
+    /// The sources for `packetboat replay` at other nodes.
+    pub(super) fn site_sources(&self) -> impl Iterator<Item = &UpstreamBacklogRef> {
+        self.manual_sources.iter().filter(|source| source.agent != self.node)
     }
 
     /// `None` if the backlog is no longer in the topology.

@@ -1,6 +1,6 @@
 //! A loss that carbon or a relay has reported, which is repaired like a break in contact.
 
-use forwarder::TimeRange;
+use forwarder::{TimeRange, WallTime};
 
 use super::state::ContactBreakCause;
 
@@ -14,4 +14,13 @@ pub(crate) struct ReportedLoss {
     pub(crate) last_report: i64,
     /// On this node's clock. Its end can be in the future, because carbon's current interval counts in full.
     pub(crate) range: TimeRange,
+}
+
+/// How far the reports of carbon and the relays go.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReportCoverage {
+    /// The counters show all drops until this time.
+    pub(crate) counted_until: WallTime,
+    /// Since when a cache has been silent that may be behind a relay. That becomes a loss if the contact lasts.
+    pub(crate) silent_since: Option<WallTime>,
 }

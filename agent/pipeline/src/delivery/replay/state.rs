@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use forwarder::{LogThrottle, TimeRange, WallTime};
+use forwarder::{DatabaseTag, LogThrottle, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -16,6 +16,8 @@ use crate::state_file;
 
 /// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
 const STATE_FILE: &str = "restarts.json";
+/// carbon's limit on new series is worth an alert only if it keeps the replay waiting for this long.
+const MAX_UNREPORTED_THROTTLING: Duration = Duration::from_secs(15 * 60);
 /// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -27,6 +29,9 @@ pub struct DatabaseRecoveryHistory {
     pub(super) has_stopped_cleanly: bool,
     /// The latest delivery that is neither safe nor covered by a break, by link and server.
     pub(super) delivered_ms: BTreeMap<String, BTreeMap<String, WallTime>>,
+    /// By remote write link, the time from which on its deliveries are not known to be safe.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) unsafe_since_ms: BTreeMap<String, WallTime>,
     /// For a consumer: when it last wrote a batch that each node holds. The empty name stands for nobody.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) held_by_ms: BTreeMap<String, WallTime>,
@@ -80,6 +85,9 @@ pub struct GraphiteRestartRecord {
     pub ended_ms: Option<WallTime>,
     /// Why it is unverified, or will be once its replay has finished.
     pub reason: Option<String>,
+    /// When its sources finished their replay.
+    #[serde(skip)]
+    pub replay_delivered_ms: Option<WallTime>,
 }
 
 /// Why a writer has lost contact with a Graphite server.
@@ -94,6 +102,8 @@ pub enum ContactBreakCause {
     WriterCrashed,
     /// A reload replaced the link.
     LinkReplaced,
+    /// The database has a new address, at which it may lack the latest deliveries.
+    Moved,
     /// carbon has reported that its cache overflowed, which is repaired like a break.
     CacheOverflow,
     /// A carbon behind a relay has stopped reporting.
@@ -102,7 +112,9 @@ pub enum ContactBreakCause {
     ReportMissing,
     /// A relay has counted drops.
     RelayDrops,
-    /// carbon has counted drops, and would drop a replay too until its settings or its disk are fixed.
+    /// carbon has dropped the points of series whose files it may not create yet.
+    CreatesThrottled,
+    /// carbon has counted write errors, and would drop a replay too until its files or its disk are fixed.
     CarbonDrops,
     /// go-carbon has discarded points that are too old for a compressed file. No replay can repair that.
     LatePointsDiscarded,
@@ -122,7 +134,9 @@ impl ContactBreakCause {
             Self::WriterStopped => "this node was stopped and could not watch it",
             Self::WriterCrashed => "this node crashed and could not watch it",
             Self::LinkReplaced => "the link that watched it was replaced",
+            Self::Moved => "the link now leads to another address",
             Self::CacheOverflow => "its cache was full",
+            Self::CreatesThrottled => "it limits the creation of files",
             Self::ReportsStopped => "its own reports stopped, while a relay kept accepting metrics",
             Self::ReportMissing => "its own reports have a gap",
             Self::RelayDrops => "the relay could not forward them",
@@ -135,9 +149,12 @@ impl ContactBreakCause {
     /// The effect on the metrics, as a phrase that follows the name of the server.
     pub fn describe_effect(self) -> &'static str {
         match self {
-            Self::CacheOverflow | Self::RelayDrops | Self::CarbonDrops | Self::LatePointsDiscarded => {
-                "dropped metrics"
-            }
+            Self::CacheOverflow
+            | Self::CreatesThrottled
+            | Self::RelayDrops
+            | Self::CarbonDrops
+            | Self::LatePointsDiscarded => "dropped metrics",
+            Self::Moved => "was replaced",
             Self::ReportsStopped | Self::ReportMissing => "may have lost metrics",
             _ => "may have lost its cache",
         }
@@ -147,22 +164,24 @@ impl ContactBreakCause {
     pub fn database(self) -> &'static str {
         match self {
             Self::Restarted => "VictoriaMetrics",
+            Self::Moved => "database",
             _ => "Graphite",
         }
     }
 
-    /// Whether the reports of carbon or a relay show the loss, rather than a connection.
-    pub(super) fn is_reported(self) -> bool {
-        matches!(self, Self::CacheOverflow | Self::RelayDrops) || self.is_gap_in_reports()
+    /// Whether the reports of carbon or a relay show the loss, which gets a replay once it has ended.
+    pub fn is_reported(self) -> bool {
+        matches!(self, Self::CacheOverflow | Self::CreatesThrottled | Self::RelayDrops)
+            || self.is_gap_in_reports()
     }
 
     pub(super) fn is_gap_in_reports(self) -> bool {
         matches!(self, Self::ReportsStopped | Self::ReportMissing)
     }
 
-    /// Whether the database itself has shown that it lost metrics.
+    /// Whether it is certain that the database lacks metrics, or has another process.
     pub(super) fn proves_loss(self) -> bool {
-        self.is_reported() || self == Self::Restarted
+        self.is_reported() || matches!(self, Self::Restarted | Self::Moved)
     }
 }
 
@@ -207,6 +226,9 @@ pub struct ReplayRequestProgress {
     /// Whether an operator has requested it from all sites. `sources` omits those that hold nothing of the range.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) is_for_all_sites: bool,
+    /// The only database that gets the replay, if an operator has selected one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) database: Option<DatabaseTag>,
     /// The progress of each backlog that must take part.
     pub sources: Vec<ReplaySourceProgress>,
 }
@@ -292,6 +314,15 @@ impl DatabaseRecoveryHistory {
     pub fn load(dir: &Path) -> Self {
         let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
         serde_json::from_slice(&json).unwrap_or_default()
+    }
+
+    /// Whether new series are being dropped or replayed, and that has not lasted for long.
+    pub fn is_repairing_new_series(&self, now: WallTime) -> bool {
+        self.restarts.iter().any(|restart| {
+            restart.cause == ContactBreakCause::CreatesThrottled
+                && restart.state.is_pending()
+                && !(restart.is_ongoing && now.since(restart.detected_ms) >= MAX_UNREPORTED_THROTTLING)
+        })
     }
 
     /// Whether the reported losses that cover both ends of `range`, and all in between, need no further attention. That

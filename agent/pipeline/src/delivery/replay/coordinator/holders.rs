@@ -2,16 +2,22 @@
 //! cannot restore.
 //!
 //! A site holds what it has sent with a request for an acknowledgement. The consumer holds the rest itself, unless its
-//! `hold` is off or its disk fails.
+//! `hold` is off or its disk fails. Once a consumer has a spool, its links hold all that they write. With several databases,
+//! it still asks the sites too, because they also have what a retired competitor has written.
 
 use forwarder::WallTime;
 
 use super::ReplayCoordinator;
 use crate::delivery::replay::evidence::EvidenceRequest;
-use crate::delivery::replay::state::{ReplaySourceState, SAVE_INTERVAL};
+use crate::delivery::replay::plan::UpstreamBacklogRef;
+use crate::delivery::replay::state::{
+    ContactBreakCause, GraphiteRestartRecord, ReplaySourceState, SAVE_INTERVAL,
+};
 
 /// The holder of the metrics that have no copy.
 const NOBODY: &str = "";
+/// The holder of the metrics that only the links of a consumer with several databases can replay.
+pub(super) const OWN_LINKS: &str = ":links";
 
 impl ReplayCoordinator {
     /// Records the holder of a batch that `link` is about to write. Returns whether that is this node.
@@ -51,6 +57,33 @@ impl ReplayCoordinator {
         self.record_holder(NOBODY.to_owned(), now);
     }
 
+    /// Records that the sites cannot replay something in this node's spool: it is not theirs, or it has waited here for so long
+    /// that they would not select it.
+    pub(in crate::delivery::replay) fn record_sole_copy_in_spool(&mut self, now: WallTime) {
+        if self.plan.has_several_databases {
+            self.record_holder(OWN_LINKS.to_owned(), now);
+        }
+    }
+
+    /// Records that the backlog of `link` is old, which matters if Graphite is receiving it.
+    pub(in crate::delivery::replay) fn record_late_deliveries(&mut self, link: &str, now: WallTime) {
+        let is_delivering = self
+            .state
+            .delivered_ms
+            .get(link)
+            .is_some_and(|servers| !servers.is_empty());
+        if is_delivering && !self.is_remote_write_link(link) {
+            self.record_sole_copy_in_spool(now);
+        }
+    }
+
+    /// Gives up the copies that only the links have, because the spool cannot tell which new link should inherit them.
+    pub(super) fn abandon_sole_copies(&mut self) {
+        if let Some(time) = self.state.held_by_ms.remove(OWN_LINKS) {
+            self.state.held_by_ms.insert(self.plan.node.clone(), time);
+        }
+    }
+
     fn record_holder(&mut self, holder: String, now: WallTime) {
         let previous_time = self.state.held_by_ms.insert(holder, now);
         if previous_time.is_none_or(|time| now.since(time) >= SAVE_INTERVAL) {
@@ -61,12 +94,12 @@ impl ReplayCoordinator {
     /// Completes the holders in a state that was saved earlier.
     pub(super) fn restore_holders(&mut self, has_stopped_cleanly: bool) {
         let deliveries = self.state.delivered_ms.values().flat_map(|servers| servers.values());
-        let Some(&delivered_at) = deliveries.max().filter(|_| self.plan.tracks_holders) else {
+        let Some(&delivered_at) = deliveries.max() else {
             return;
         };
 
         // In a file from 0.6.0, only the sites hold anything.
-        if self.state.held_by_ms.is_empty() {
+        if self.plan.tracks_holders && self.state.held_by_ms.is_empty() {
             let sites = self.plan.manual_sources.iter().map(|source| source.agent.clone());
             self.state.held_by_ms = sites.map(|site| (site, delivered_at)).collect();
             self.state.held_by_ms.remove(&self.plan.node);
@@ -82,17 +115,49 @@ impl ReplayCoordinator {
         }
     }
 
+    /// The sources for the replay after `restart`, or why there are none.
+    pub(super) fn sources_for(
+        &self,
+        restart: &GraphiteRestartRecord,
+    ) -> Result<Vec<UpstreamBacklogRef>, &'static str> {
+        let mut sources = self.plan.automatic_sources(&restart.link)?.to_vec();
+
+        let predates_spool = !self.plan.tracks_holders
+            && self
+                .state
+                .held_by_ms
+                .iter()
+                .any(|(holder, &time)| holder != OWN_LINKS && time >= restart.first_ms);
+        if predates_spool && restart.cause == ContactBreakCause::LinkReplaced {
+            sources.clear();
+        }
+        if predates_spool || self.plan.has_several_databases {
+            sources.extend(self.plan.site_sources().cloned());
+        }
+        Ok(sources)
+    }
+
+    /// Whether `holder` was recorded for some metrics that were written at `since` or later.
+    fn has_held_since(&self, holder: &str, since: WallTime) -> bool {
+        self.state.held_by_ms.get(holder).is_some_and(|&time| time >= since)
+    }
+
     /// Whether `holder` has the only copy of some metrics that were written at `since` or later.
-    pub(super) fn relies_on(&self, holder: &str, since: WallTime) -> bool {
-        !self.plan.tracks_holders || self.state.held_by_ms.get(holder).is_some_and(|&time| time >= since)
+    fn relies_on(&self, holder: &str, since: WallTime) -> bool {
+        !self.plan.tracks_holders || self.has_held_since(holder, since)
     }
 
     /// Why the deliveries from `since` on cannot all be replayed, if nobody holds some of them.
     pub(super) fn describe_unheld_deliveries(&self, since: WallTime) -> Option<String> {
-        let has_unheld_deliveries = self.plan.tracks_holders && self.relies_on(NOBODY, since);
-        has_unheld_deliveries.then(|| {
-            "some metrics had no copy, because 'hold' was off or the disk was full or slow".to_owned()
-        })
+        if self.has_held_since(NOBODY, since) {
+            return Some(
+                "some metrics had no copy, because 'hold' was off or the disk was full or slow".to_owned(),
+            );
+        }
+
+        let has_left_own_copies = !self.plan.tracks_holders && self.has_held_since(&self.plan.node, since);
+        has_left_own_copies
+            .then(|| "this consumer cannot replay the copies that it kept for an earlier link".to_owned())
     }
 
     /// Removes the sources that a replay can do without: this node if it holds nothing of the range, and each site that
@@ -163,6 +228,11 @@ impl ReplayCoordinator {
         }
 
         replay.sources.retain(|source| source.agent != self.plan.node);
+        let first_ms = replay.first_ms;
+        if self.plan.has_several_databases && !self.has_held_since(OWN_LINKS, first_ms) {
+            return;
+        }
+
         for restart in self
             .state
             .restarts

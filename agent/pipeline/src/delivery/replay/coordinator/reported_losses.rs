@@ -51,6 +51,15 @@ impl ReplayCoordinator {
         }
 
         self.needs_saving = true;
+
+        // The new loss covers what was dropped of the previous replay.
+        for restart in &mut self.state.restarts {
+            if restart.link == link && restart.awaits_next_report() {
+                restart.state = RestartRecoveryState::Replayed;
+                restart.ended_ms = Some(now);
+            }
+        }
+
         let Some(index) = self.find_ongoing_loss(link) else {
             return self.record_loss(link, &loss.instance, loss.cause, range, now);
         };
@@ -107,11 +116,8 @@ impl ReplayCoordinator {
         now: WallTime,
     ) {
         let mut first_ms = range.first;
-        let is_same_counter = |entry: &GraphiteRestartRecord| {
-            entry.cause == cause
-                && entry.reason.as_deref().is_none_or(|text| text == reason)
-                && entry.last_ms >= range.first
-        };
+        let is_same_counter =
+            |entry: &GraphiteRestartRecord| entry.cause == cause && entry.last_ms >= range.first;
         if let Some(index) = self.state.restarts.iter().position(is_same_counter) {
             let entry = &self.state.restarts[index];
             if range.last < entry.last_ms + REPORT_TIME_JITTER {

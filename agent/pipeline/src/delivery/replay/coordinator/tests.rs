@@ -1,3 +1,5 @@
+use forwarder::DatabaseTag;
+use forwarder::sink::prometheus::DurabilityEvent;
 use tokio::time::advance;
 use topology::model::{Endpoint, GraphiteConfirmMode};
 
@@ -20,21 +22,17 @@ impl CoordinatorFixture {
             origins: vec!["us".to_owned()],
             can_replay: true,
         }];
-        let plan = NodeReplaySettings {
-            manual_sources: sources.clone(),
-            database_links: [(
-                "c1".to_owned(),
-                LinkReplaySettings {
-                    has_graphite_web: true,
-                    window,
-                    confirm: Some(GraphiteConfirmMode::HalfClose),
-                    servers: vec![Endpoint { host: "a".to_owned(), port: 2003 }],
-                    sources,
-                },
-            )]
-            .into(),
-            ..NodeReplaySettings::default()
+        let mut plan = NodeReplaySettings::default();
+        plan.manual_sources.clone_from(&sources);
+        let link = LinkReplaySettings {
+            database: DatabaseTag::new("c1", true),
+            has_graphite_web: true,
+            window,
+            confirm: Some(GraphiteConfirmMode::HalfClose),
+            servers: vec![Endpoint { host: "a".to_owned(), port: 2003 }],
+            sources,
         };
+        plan.database_links.insert("c1".to_owned(), link);
 
         let mut writer = Self {
             coordinator: ReplayCoordinator { plan, ..ReplayCoordinator::default() },
@@ -42,6 +40,19 @@ impl CoordinatorFixture {
         };
         writer.coordinator.record_delivery("c1", "a:2003", START);
         writer
+    }
+
+    /// Like [`Self::new`], with a remote write database that has had no delivery yet.
+    fn with_remote_write() -> Self {
+        let mut writer = Self::new(Some(WINDOW));
+        writer.coordinator.state.delivered_ms.clear();
+        writer.coordinator.plan.database_links.get_mut("c1").unwrap().confirm = None;
+        writer
+    }
+
+    fn observe(&mut self, seconds: u64, event: DurabilityEvent) {
+        self.now = START + Duration::from_secs(seconds);
+        self.coordinator.on_durability_event("c1", "a:2003", event, self.now);
     }
 
     fn lose_contact(&mut self, server: &str) {
@@ -232,7 +243,9 @@ async fn a_request_lasts_until_its_source_is_removed() {
     writer.advance_seconds(48 * 3600).await;
     assert_eq!(writer.coordinator.requests_for("us", writer.now).len(), 1);
 
-    writer.coordinator.reconfigure(NodeReplaySettings::default());
+    writer
+        .coordinator
+        .reconfigure(NodeReplaySettings::default(), writer.now);
     writer.advance_seconds(1).await;
     assert_eq!(writer.restart_states(), [RestartRecoveryState::Unverified]);
 }
@@ -269,7 +282,10 @@ async fn only_a_complete_manual_replay_verifies_a_restart() {
         (START - WINDOW, None, RestartRecoveryState::Replayed),
     ] {
         let range = TimeRange { first, last: writer.now };
-        let id = writer.coordinator.start_manual(range, None, writer.now).unwrap();
+        let id = writer
+            .coordinator
+            .start_manual(range, None, None, writer.now)
+            .unwrap();
         let progress = ReportedReplayProgress {
             id,
             is_done: true,
@@ -294,11 +310,130 @@ fn a_renamed_link_replays_its_unsafe_deliveries_and_continues_its_replay() {
         let mut plan = writer.coordinator.plan.clone();
         let settings = plan.database_links.remove("c1").unwrap();
         plan.database_links.insert("renamed".to_owned(), settings);
-        writer.coordinator.reconfigure(plan);
+        writer.coordinator.reconfigure(plan, START);
         writer.coordinator.tick(START);
 
         let replay = &writer.coordinator.state.replays[0];
         assert_eq!((replay.link.as_deref(), replay.first_ms), (Some("renamed"), START - WINDOW));
         assert_eq!(writer.restart_states(), [RestartRecoveryState::Replaying]);
+    }
+}
+
+#[test]
+fn a_new_address_is_a_break_whether_the_writer_reloads_or_restarts() {
+    for (link, is_restart) in [("c1", false), ("c1", true), ("named-after-b", false), ("named-after-b", true)]
+    {
+        let ReplayCoordinator { mut plan, state, .. } = CoordinatorFixture::new(Some(WINDOW)).coordinator;
+        let mut settings = plan.database_links.remove("c1").unwrap();
+        settings.servers[0].host = "b".to_owned();
+        plan.database_links.insert(link.to_owned(), settings);
+
+        let mut coordinator = ReplayCoordinator::default();
+        if is_restart {
+            coordinator.reconfigure(plan, START);
+            coordinator.restore(state, &[], START);
+        } else {
+            coordinator.state = state;
+            coordinator.reconfigure(plan, START);
+        }
+
+        let [replay] = &coordinator.state.replays[..] else {
+            panic!("{coordinator:?}")
+        };
+        assert_eq!((replay.link.as_deref(), replay.first_ms), (Some(link), START - WINDOW));
+        assert_eq!(coordinator.state.restarts[0].cause, ContactBreakCause::Moved);
+    }
+}
+
+#[test]
+fn a_delivery_is_safe_once_a_later_reading_of_the_uptime_shows_no_restart() {
+    let running = |uptime, write_delay| DurabilityEvent::Running {
+        uptime: Duration::from_secs(uptime),
+        write_delay: Duration::from_secs(write_delay),
+    };
+
+    for (case, reading, is_replayed) in [
+        ("flushed", running(5000, 30), false),
+        ("a long flush interval", running(5000, 600), true),
+        ("a hidden uptime", DurabilityEvent::UptimeHidden, true),
+        ("a durable database", DurabilityEvent::Durable, false),
+    ] {
+        let mut writer = CoordinatorFixture::with_remote_write();
+        writer.observe(0, DurabilityEvent::Delivered);
+        writer.observe(100, reading);
+        assert_eq!(writer.restart_states(), [], "{case}");
+
+        writer.observe(200, running(50, 30));
+        let replay = writer.coordinator.state.replays.first();
+        assert_eq!(replay.is_some_and(|replay| replay.first_ms <= START), is_replayed, "{case}");
+    }
+}
+
+#[test]
+fn a_restart_that_a_proxy_has_hidden_is_replayed_once_despite_later_deliveries() {
+    let mut writer = CoordinatorFixture::with_remote_write();
+    writer.observe(0, DurabilityEvent::Delivered);
+    writer.observe(90, DurabilityEvent::Delivered);
+
+    for (seconds, uptime) in [(100, 20), (400, 320)] {
+        let (uptime, write_delay) = (Duration::from_secs(uptime), Duration::from_secs(30));
+        writer.observe(seconds, DurabilityEvent::Running { uptime, write_delay });
+
+        let [replay] = &writer.coordinator.state.replays[..] else {
+            panic!("{:?}", writer.coordinator)
+        };
+        assert!(replay.first_ms <= START && replay.last_ms == START + Duration::from_secs(80));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_of_new_series_holds_the_watermark_until_a_later_report() {
+    let mut writer = CoordinatorFixture::new(Some(WINDOW));
+    let loss = crate::delivery::replay::ReportedLoss {
+        cause: ContactBreakCause::CreatesThrottled,
+        instance: "a".to_owned(),
+        last_report: 1,
+        range: TimeRange::from_instant(START),
+    };
+    writer.coordinator.record_reported_loss("c1", &loss, START);
+    writer.coordinator.end_reported_loss("c1", 1, START);
+    let id = writer.coordinator.state.replays[0].id;
+    writer.receive_report(
+        START,
+        Some(vec![ReportedReplayProgress { id, is_done: true, ..Default::default() }]),
+    );
+
+    for (counted_until, is_open) in [(START, true), (START + Duration::from_secs(90), false)] {
+        let coverage = ReportCoverage { counted_until, silent_since: None };
+        writer.coordinator.report_coverage.insert("c1".to_owned(), coverage);
+        writer.advance_seconds(60).await;
+
+        let mut watermarks = [("us".to_owned(), writer.now)].into();
+        writer.coordinator.cap_watermarks("c1", &mut watermarks);
+        assert_eq!(watermarks["us"] < START, is_open);
+        assert_eq!(writer.coordinator.state.is_repairing_new_series(writer.now), is_open);
+    }
+}
+
+#[test]
+fn a_consumer_with_several_databases_asks_the_sites_for_the_one_that_broke() {
+    for has_sole_copy in [false, true] {
+        let mut writer = CoordinatorFixture::new(Some(WINDOW));
+        let plan = &mut writer.coordinator.plan;
+        (plan.has_several_databases, plan.has_competitors) = (true, true);
+        plan.node = "c1".to_owned();
+        plan.database_links.get_mut("c1").unwrap().sources[0].agent = "c1".to_owned();
+        if has_sole_copy {
+            writer.coordinator.record_sole_copy_in_spool(START);
+        }
+
+        writer.lose_contact("a:2003");
+        let id = writer.coordinator.state.replays[0].id;
+        writer.coordinator.on_evidence(id, false);
+
+        let DatabaseRecoveryHistory { replays, restarts, .. } = &writer.coordinator.state;
+        assert!(replays[0].has_source("us") && !replays[0].has_source("c1"));
+        assert_eq!(replays[0].database, Some(DatabaseTag::new("c1", true)));
+        assert_eq!(restarts[0].reason.is_some(), has_sole_copy, "only that copy leaves it unverified");
     }
 }

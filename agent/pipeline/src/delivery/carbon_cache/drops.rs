@@ -1,248 +1,118 @@
-//! Reads carbon's own counters from graphite-web, to report the metrics that it confirms and then drops.
+//! Keeps the recent drops of carbon and the relays for the status, and notices when their counters stop.
 //!
-//! Each data point is the count of one interval, usually a minute. Every poll reads the last hours, so the result
-//! survives a restart of this node. Ages are measured on Graphite's clock.
-
-pub mod long_names;
+//! Every poll reads the last hour, so the result survives a restart of this node. Ages are measured on Graphite's clock.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
-use forwarder::{Clock, TimeRange, WallTime};
-use parking_lot::Mutex;
-use pipeline::delivery::{
-    ContactBreakCause, HttpRenderApi, RELAY_DROP_COUNTERS, RenderApi as _, RenderApiSeries,
-};
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use topology::model::GraphiteWebSettings;
 
-use self::long_names::{LongNameHistory, LongNameReport};
+use super::counters::{DROP_COUNTERS, DROPPED_CREATES, DropCounter, ERRORS, OVERFLOW};
+use super::render_api::{HttpRenderApi, QUERY_RANGE, RenderApiSeries};
+use super::reports::MAX_SIZE;
+use super::{MAX_IDLE_POLL_INTERVAL, fetch_reports};
+use crate::delivery::replay::state::ContactBreakCause;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The range of each query. It is within the finest archive of the usual retentions.
-const QUERY_HOURS: u32 = 3;
-/// Counters are stale if they are missing for this long, and for [`STALE_MISSED_INTERVALS`] of their own intervals.
-pub(super) const STALE_COUNTER_THRESHOLD: Duration = Duration::from_secs(180);
+/// Counters are stale if they are missing for this long, and for three of their own intervals.
+pub const STALE_COUNTER_THRESHOLD: Duration = Duration::from_secs(180);
 const STALE_MISSED_INTERVALS: usize = 3;
 /// How long drops, and instances that have stopped reporting, are shown.
-const DISPLAY_DURATION: Duration = Duration::from_secs(3600);
+const DISPLAY_DURATION: Duration = QUERY_RANGE;
 /// A dropped metric may have waited this long in carbon's cache.
-pub(super) const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
-
-/// Only go-carbon has this series.
-const GO_CARBON_SERIES: &str = "cache.maxSize";
-const OVERFLOW_COUNTER: &str = "cache.overflow";
-const ERRORS_COUNTER: &str = "errors";
-const LATE_POINTS_COUNTER: &str = "persister.oooDiscardedPoints";
-
-/// A counter of dropped metrics.
-#[derive(Clone, Copy)]
-struct DropCounter {
-    name: &'static str,
-    /// Whether it is written in every interval, and not only after drops.
-    is_periodic: bool,
-    remedy: &'static str,
-}
-
-/// The counters that carbon-cache always writes. go-carbon has only [`OVERFLOW_COUNTER`] of these.
-const CACHE_COUNTERS: [DropCounter; 3] = [
-    DropCounter {
-        name: "droppedCreates",
-        is_periodic: true,
-        remedy: "set MAX_CREATES_PER_MINUTE = inf in carbon.conf and restart carbon",
-    },
-    DropCounter {
-        name: ERRORS_COUNTER,
-        is_periodic: true,
-        remedy: "check the free space and the permissions of carbon's LOCAL_DATA_DIR, and remove any corrupt \
-              whisper file that its log names",
-    },
-    DropCounter {
-        name: OVERFLOW_COUNTER,
-        is_periodic: true,
-        remedy: "set MAX_CACHE_SIZE = inf in carbon.conf, or raise go-carbon's max-size, and restart carbon",
-    },
-];
-
-/// The further counters of go-carbon, depending on its version and settings.
-const GO_CARBON_COUNTERS: [DropCounter; 2] = [
-    DropCounter {
-        name: "carbonserver.throttled_creates",
-        is_periodic: true,
-        remedy: "set max-creates-per-second = 0 in go-carbon.conf and restart go-carbon",
-    },
-    DropCounter {
-        name: LATE_POINTS_COUNTER,
-        is_periodic: true,
-        remedy: "a compressed whisper file takes no points that are much older than its newest, so no replay can repair \
-                 this. Set compressed = false in go-carbon.conf for new files, or 'fresh_first: false' on every link \
-                 and consumer on the way",
-    },
-];
-
-fn all_drop_counters() -> impl Iterator<Item = DropCounter> {
-    let relay_counters = RELAY_DROP_COUNTERS.iter().map(|counter| DropCounter {
-        name: counter.name,
-        is_periodic: counter.is_total,
-        remedy: counter.remedy,
-    });
-    CACHE_COUNTERS
-        .into_iter()
-        .chain(GO_CARBON_COUNTERS)
-        .chain(relay_counters)
-}
+pub const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
+/// The counters that carbon-cache always writes. go-carbon has only [`OVERFLOW`] of these.
+const CACHE_COUNTERS: [&str; 3] = [DROPPED_CREATES, ERRORS, OVERFLOW];
 
 /// The state of carbon's counters at one graphite-web, in `/status.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CarbonDropStatus {
     /// The host and port of graphite-web.
-    pub(crate) address: String,
-    pub(crate) drops: Vec<RecentCarbonDrops>,
+    pub address: String,
+    /// The counters that have risen.
+    pub drops: Vec<RecentCarbonDrops>,
     /// Why drops would currently go unnoticed.
-    pub(crate) error: Option<String>,
-    pub(crate) gap: Option<CarbonCounterGap>,
+    pub error: Option<String>,
+    /// A period that the counters do not cover.
+    pub gap: Option<CarbonCounterGap>,
 }
 
 /// A recent period whose counters never arrived. carbon was down, or it dropped them along with other metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CarbonCounterGap {
-    pub(crate) first_ms: WallTime,
-    pub(crate) last_ms: WallTime,
+pub struct CarbonCounterGap {
+    /// Its start.
+    pub first_ms: WallTime,
+    /// Its end.
+    pub last_ms: WallTime,
 }
 
 /// The recent increase of one counter, across all instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentCarbonDrops {
-    pub(crate) counter: String,
-    pub(crate) instances: Vec<String>,
-    pub(crate) remedy: String,
+    /// The name of the counter.
+    pub counter: String,
+    /// The instances at which it has risen.
+    pub instances: Vec<String>,
+    /// What an operator can do about it.
+    pub remedy: String,
     /// The start of the deliveries that may be affected.
-    pub(crate) first_ms: WallTime,
-    pub(crate) last_ms: WallTime,
-    /// The sum of the counter over the queried hours.
+    pub first_ms: WallTime,
+    /// The time of the latest report of drops.
+    pub last_ms: WallTime,
+    /// The sum of the counter over the last hour.
     #[serde(skip)]
-    pub(crate) count: u64,
+    pub count: u64,
     /// Whether the counter may only have counted the duplicates of a replay.
     #[serde(skip)]
-    pub(crate) may_be_duplicates: bool,
+    pub may_be_duplicates: bool,
 }
 
 impl RecentCarbonDrops {
     /// How these drops are listed. `None` if they get an automatic replay, which lists them itself.
     pub fn unreplayed_cause(&self) -> Option<ContactBreakCause> {
-        let is_relay = RELAY_DROP_COUNTERS.iter().any(|counter| counter.name == self.counter);
-        match self.counter.as_str() {
-            _ if is_relay => None,
-            OVERFLOW_COUNTER => None,
-            LATE_POINTS_COUNTER => Some(ContactBreakCause::LatePointsDiscarded),
-            _ => Some(ContactBreakCause::CarbonDrops),
-        }
+        self.cause().filter(|cause| !cause.is_reported())
+    }
+
+    /// What the counter means. `None` if it is from another release.
+    pub fn cause(&self) -> Option<ContactBreakCause> {
+        let counter = DROP_COUNTERS.iter().find(|counter| counter.name == self.counter)?;
+        Some(counter.cause)
     }
 
     /// The deliveries that may be affected.
     pub fn range(&self) -> TimeRange {
         TimeRange { first: self.first_ms, last: self.last_ms }
     }
-
-    /// The names of the instances, as a list.
-    pub fn instance_list(&self) -> String {
-        self.instances.join(", ")
-    }
-
-    /// The counter and its remedy.
-    pub fn describe(&self) -> String {
-        format!("{}: {}", self.counter, self.remedy)
-    }
 }
 
-/// Polls the graphite-web servers of one node. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct CarbonMonitor {
-    servers: Arc<Mutex<Vec<CarbonDropPollState>>>,
-    reconfigured: Arc<Notify>,
-}
-
-#[derive(Clone)]
-struct CarbonDropPollState {
-    web: GraphiteWebSettings,
-    counters: CarbonDropStatus,
+/// The drops and the state of the counters at one graphite-web.
+pub(super) struct DropHistory {
+    pub(super) counters: CarbonDropStatus,
     /// When it last returned counters, or when polling began.
     responded_at: Instant,
     /// When the counters stopped, while there is an error.
     missing_since: Option<WallTime>,
 }
 
-impl CarbonMonitor {
-    /// Applies a new topology. Servers whose settings are unchanged keep their history.
-    pub fn reconfigure(&self, configs: Vec<GraphiteWebSettings>) {
-        let mut servers = self.servers.lock();
-        servers.retain(|server| configs.contains(&server.web));
-        for config in configs {
-            if servers.iter().all(|server| server.web != config) {
-                servers.push(CarbonDropPollState::new(config));
-            }
-        }
-
-        self.reconfigured.notify_one();
-    }
-
-    pub(crate) fn counters(&self) -> Vec<CarbonDropStatus> {
-        self.servers
-            .lock()
-            .iter()
-            .map(|server| server.counters.clone())
-            .collect()
-    }
-
-    /// Never returns. `find_long_names` asks the writers which overlong names they are delivering, and
-    /// `on_drops` gets the recent drops after each poll.
-    pub async fn poll_forever<F: Future<Output = Vec<LongNameReport>>>(
-        self,
-        clock: Clock,
-        find_long_names: impl Fn() -> F,
-        on_drops: impl Fn(&RecentCarbonDrops),
-    ) {
-        let mut long_names = LongNameHistory::default();
-        loop {
-            timeout(POLL_INTERVAL, self.reconfigured.notified()).await.ok();
-
-            let servers = self.servers.lock().clone();
-            for CarbonDropPollState { web, .. } in servers {
-                let mut response = fetch_counter_series(&web).await;
-                long_names.update(find_long_names().await, clock.now());
-                if let Ok(series) = &mut response {
-                    long_names.clear_explained_errors(series, clock.now());
-                }
-
-                if let Some(server) = self.servers.lock().iter_mut().find(|server| server.web == web) {
-                    server.on_poll_response(response, clock.now());
-                    server.counters.drops.iter().for_each(&on_drops);
-                }
-            }
-        }
-    }
-}
-
-impl CarbonDropPollState {
-    fn new(web: GraphiteWebSettings) -> Self {
+impl DropHistory {
+    pub(super) fn new(web: &GraphiteWebSettings) -> Self {
         let counters = CarbonDropStatus {
             address: web.url.endpoint.to_string(),
             ..CarbonDropStatus::default()
         };
-        Self {
-            web,
-            counters,
-            responded_at: Instant::now(),
-            missing_since: None,
-        }
+        Self { counters, responded_at: Instant::now(), missing_since: None }
     }
 
-    fn on_poll_response(&mut self, response: Result<Vec<RenderApiSeries>>, now: WallTime) {
+    pub(super) fn on_poll_response(
+        &mut self,
+        web: &GraphiteWebSettings,
+        response: Result<Vec<RenderApiSeries>>,
+        now: WallTime,
+    ) {
         self.counters
             .drops
             .retain(|drops| now.since(drops.last_ms) < DISPLAY_DURATION);
@@ -258,14 +128,14 @@ impl CarbonDropPollState {
             }
         };
 
-        for counter in all_drop_counters() {
-            if let Some(new_drops) = find_recent_drops(&counter, &series, &self.web.prefix, now) {
+        for counter in &DROP_COUNTERS {
+            if let Some(new_drops) = find_recent_drops(counter, &series, &web.prefix, now) {
                 self.record_drops(new_drops);
             }
         }
 
-        let Some(stale_caches) = caches_with_stale_counters(&series, &self.web.prefix) else {
-            self.on_no_counters(describe_missing_counters(&self.web), now);
+        let Some(stale_caches) = caches_with_stale_counters(&series, &web.prefix) else {
+            self.on_no_counters(describe_missing_counters(web), now);
             return;
         };
 
@@ -312,7 +182,7 @@ impl CarbonDropPollState {
     fn set_error(&mut self, error: String, now: WallTime) {
         self.counters.error = Some(error);
         self.missing_since
-            .get_or_insert(now - STALE_COUNTER_THRESHOLD - POLL_INTERVAL);
+            .get_or_insert(now - STALE_COUNTER_THRESHOLD - MAX_IDLE_POLL_INTERVAL);
     }
 }
 
@@ -322,7 +192,7 @@ impl CarbonDropPollState {
 ///
 /// Fails unless the response has recent counters of carbon.
 pub async fn check_graphite_web(web: &GraphiteWebSettings) -> Result<()> {
-    let series = fetch_counter_series(web).await.map_err(|error| {
+    let series = fetch_reports(&HttpRenderApi, web).await.map_err(|error| {
         anyhow!("cannot be queried: {error}; check the address and the login in `graphite_web`")
     })?;
     let Some(stale_caches) = caches_with_stale_counters(&series, &web.prefix) else {
@@ -345,20 +215,11 @@ fn describe_missing_counters(web: &GraphiteWebSettings) -> String {
     text
 }
 
-async fn fetch_counter_series(web: &GraphiteWebSettings) -> Result<Vec<RenderApiSeries>> {
-    let cache_counters = CACHE_COUNTERS.iter().chain(&GO_CARBON_COUNTERS);
-    let names = cache_counters.map(|counter| counter.name).chain([GO_CARBON_SERIES]);
-
-    let mut targets: Vec<_> = names.map(|name| format!("{}.agents.*.{name}", web.prefix)).collect();
-    targets.extend(RELAY_DROP_COUNTERS.iter().map(|counter| counter.target(&web.prefix)));
-    HttpRenderApi.fetch(web, &targets, QUERY_HOURS).await
-}
-
-fn series_for_counter<'a>(
-    counter: &DropCounter,
+fn series_named<'a>(
+    name: &str,
     response: &'a [RenderApiSeries],
 ) -> impl Iterator<Item = &'a RenderApiSeries> {
-    response.iter().filter(|series| series.has_name(counter.name))
+    response.iter().filter(|series| series.has_name(name))
 }
 
 /// `None` if `counter` has not risen recently.
@@ -368,7 +229,6 @@ fn find_recent_drops(
     prefix: &str,
     now: WallTime,
 ) -> Option<RecentCarbonDrops> {
-    let is_drop = |(value, _): &(Option<f64>, i64)| value.is_some_and(|count| count > 0.0);
     let mut drops = RecentCarbonDrops {
         counter: counter.name.to_owned(),
         instances: Vec::new(),
@@ -379,28 +239,20 @@ fn find_recent_drops(
         may_be_duplicates: false,
     };
 
-    for series in series_for_counter(counter, response) {
-        let points = &series.datapoints;
-        let Some(mut first) = points.iter().position(is_drop) else {
-            continue;
-        };
-        let Some(last) = points.iter().rposition(is_drop) else {
+    for series in series_named(counter.name, response) {
+        let Some((first, last)) = counter.find_drops(series, i64::MIN) else {
             continue;
         };
         if series.age_relative_to_newest(last) >= DISPLAY_DURATION {
             continue;
         }
 
-        // A cache that cannot write does not write its counters either.
-        while counter.is_periodic && first > 0 && points[first - 1].0.is_none() {
-            first -= 1;
-        }
         drops.first_ms = drops
             .first_ms
             .min(now - series.age_relative_to_newest(first) - MAX_TIME_IN_CACHE);
         drops.last_ms = drops.last_ms.max(now - series.age_relative_to_newest(last));
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the values are counts")]
-        let count = points.iter().filter_map(|(value, _)| *value).sum::<f64>() as u64;
+        let count = series.datapoints.iter().filter_map(|(value, _)| *value).sum::<f64>() as u64;
         drops.count = drops.count.saturating_add(count);
         drops.instances.push(series.instance_name(prefix).to_owned());
     }
@@ -418,9 +270,7 @@ fn find_counter_gap(
     since: WallTime,
     now: WallTime,
 ) -> Option<CarbonCounterGap> {
-    let cache_series = CACHE_COUNTERS
-        .iter()
-        .flat_map(|counter| series_for_counter(counter, response));
+    let cache_series = CACHE_COUNTERS.iter().flat_map(|name| series_named(name, response));
 
     let mut gaps = Vec::new();
     for series in cache_series {
@@ -449,15 +299,12 @@ fn caches_with_stale_counters<'a>(
     response: &'a [RenderApiSeries],
     prefix: &str,
 ) -> Option<BTreeSet<&'a str>> {
-    let is_go_carbon = response
-        .iter()
-        .filter(|series| series.target.ends_with(GO_CARBON_SERIES))
-        .any(|series| series.datapoints.iter().any(|(value, _)| value.is_some()));
+    let is_go_carbon = series_named(MAX_SIZE, response).any(RenderApiSeries::has_values);
 
     let mut stale_caches = BTreeSet::new();
-    for counter in &CACHE_COUNTERS {
+    for name in CACHE_COUNTERS {
         let mut has_recent_value = false;
-        for series in series_for_counter(counter, response) {
+        for series in series_named(name, response) {
             let Some(latest) = series.datapoints.iter().rposition(|(value, _)| value.is_some()) else {
                 continue;
             };
@@ -468,6 +315,14 @@ fn caches_with_stale_counters<'a>(
             }
             has_recent_value = true;
 
+            // It has been replaced, as after a move to another host.
+            let (_, last_report) = series.datapoints[latest];
+            let mut first_reports = series_named(name, response)
+                .filter_map(|other| other.datapoints.iter().find(|(value, _)| value.is_some()));
+            if first_reports.any(|&(_, first_report)| first_report > last_report) {
+                continue;
+            }
+
             let missed_intervals = series.datapoints.len() - 1 - latest;
             if missed_intervals >= STALE_MISSED_INTERVALS
                 && series.age_relative_to_newest(latest) >= STALE_COUNTER_THRESHOLD
@@ -476,7 +331,7 @@ fn caches_with_stale_counters<'a>(
             }
         }
 
-        let is_expected = !is_go_carbon || counter.name == OVERFLOW_COUNTER;
+        let is_expected = !is_go_carbon || name == OVERFLOW;
         if is_expected && !has_recent_value {
             return None;
         }
@@ -504,33 +359,33 @@ mod tests {
             .zip(timestamps)
             .collect();
 
-        let series = |counter: &DropCounter| RenderApiSeries {
-            target: format!("eu.carbon.agents.{instance}.{}", counter.name),
+        let series = |name| RenderApiSeries {
+            target: format!("eu.carbon.agents.{instance}.{name}"),
             datapoints: datapoints.clone(),
         };
         CACHE_COUNTERS.iter().map(series).collect()
     }
 
-    fn server() -> CarbonDropPollState {
+    fn web() -> GraphiteWebSettings {
         let endpoint = SocketAddr::from(([127, 0, 0, 1], 80)).into();
-        CarbonDropPollState::new(GraphiteWebSettings {
+        GraphiteWebSettings {
             url: HttpUrl { is_tls: false, endpoint, path: String::new() },
             login: None,
             passcode_file: None,
             tls: TlsClientSettings::default(),
             prefix: "eu.carbon".to_owned(),
             instances: Vec::new(),
-        })
+        }
     }
 
     #[test]
     fn drops_are_shown_for_an_hour_even_if_their_count_is_overwritten() {
-        let mut server = server();
-        server.on_poll_response(Ok(cache_counter_series("a", "07")), NOW);
-        server.on_poll_response(Ok(cache_counter_series("a", "00")), NOW + MINUTE);
+        let mut server = DropHistory::new(&web());
+        server.on_poll_response(&web(), Ok(cache_counter_series("a", "07")), NOW);
+        server.on_poll_response(&web(), Ok(cache_counter_series("a", "00")), NOW + MINUTE);
         assert_eq!(server.counters.drops.len(), 3);
 
-        server.on_poll_response(Ok(cache_counter_series("a", "00")), NOW + DISPLAY_DURATION);
+        server.on_poll_response(&web(), Ok(cache_counter_series("a", "00")), NOW + DISPLAY_DURATION);
         assert_eq!(server.counters.drops, []);
     }
 
@@ -550,11 +405,11 @@ mod tests {
     fn missing_counters_leave_a_gap_unless_they_were_only_late() {
         let gap = CarbonCounterGap { first_ms: NOW - MINUTE * 2, last_ms: NOW + MINUTE * 2 };
         for (later, expected) in [("0....0", Some(gap)), ("000000", None)] {
-            let mut server = server();
-            server.on_poll_response(Ok(cache_counter_series("a", "0...")), NOW);
+            let mut server = DropHistory::new(&web());
+            server.on_poll_response(&web(), Ok(cache_counter_series("a", "0...")), NOW);
             assert!(server.counters.error.is_some());
 
-            server.on_poll_response(Ok(cache_counter_series("a", later)), NOW + MINUTE * 2);
+            server.on_poll_response(&web(), Ok(cache_counter_series("a", later)), NOW + MINUTE * 2);
             assert_eq!((server.counters.error, server.counters.gap), (None, expected));
         }
     }
@@ -562,7 +417,7 @@ mod tests {
     #[test]
     fn the_affected_range_includes_the_minutes_without_counters() {
         let error_drops = find_recent_drops(
-            &CACHE_COUNTERS[1],
+            &DROP_COUNTERS[1],
             &cache_counter_series("host-a", "00...700."),
             "eu.carbon",
             NOW,
@@ -571,13 +426,13 @@ mod tests {
         assert_eq!(error_drops.instances, ["host-a"]);
         assert_eq!(
             (error_drops.first_ms, error_drops.last_ms),
-            (NOW - MINUTE * 6 - MAX_TIME_IN_CACHE, NOW - MINUTE * 3)
+            (NOW - MINUTE * 7 - MAX_TIME_IN_CACHE, NOW - MINUTE * 3)
         );
 
         for values in ["", "000.", &format!("7{}", "0".repeat(60))] {
             assert_eq!(
                 find_recent_drops(
-                    &CACHE_COUNTERS[1],
+                    &DROP_COUNTERS[1],
                     &cache_counter_series("host-a", values),
                     "eu.carbon",
                     NOW
@@ -596,16 +451,20 @@ mod tests {
 
         assert_eq!(caches_with_stale_counters(&response, "eu.carbon"), Some(["stale"].into()));
         assert_eq!(caches_with_stale_counters(&retired(), "eu.carbon"), None);
+
+        let mut moved = cache_counter_series("old", "00....");
+        moved.extend(cache_counter_series("new", "....00"));
+        assert_eq!(caches_with_stale_counters(&moved, "eu.carbon"), Some([].into()));
     }
 
     #[test]
-    fn go_carbon_counts_throttled_files_and_late_points() {
-        let mut server = server();
+    fn only_errors_and_late_points_get_no_replay() {
+        let mut server = DropHistory::new(&web());
         let series = |counter: &DropCounter| RenderApiSeries {
             target: format!("eu.carbon.agents.a.{}", counter.name),
             datapoints: vec![(Some(0.0), 0), (Some(1380.0), 60)],
         };
-        server.on_poll_response(Ok(GO_CARBON_COUNTERS.iter().map(series).collect()), NOW);
+        server.on_poll_response(&web(), Ok(DROP_COUNTERS.iter().map(series).collect()), NOW);
 
         let causes: Vec<_> = server
             .counters

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
 
-use super::{ERRORS_COUNTER, MAX_TIME_IN_CACHE, RenderApiSeries};
+use super::counters::ERRORS;
+use super::drops::MAX_TIME_IN_CACHE;
+use super::render_api::{QUERY_RANGE, RenderApiSeries};
 
 /// carbon reports its counters once per minute, and whisper rounds their timestamps.
 const COUNTER_DELAY: Duration = Duration::from_secs(120);
-/// The range of a query, plus the time in carbon's cache.
-const RETENTION: Duration = Duration::from_secs(3 * 3600).saturating_add(MAX_TIME_IN_CACHE);
+const RETENTION: Duration = QUERY_RANGE.saturating_add(MAX_TIME_IN_CACHE);
 
 /// The lines with long names that one link has delivered.
 #[derive(Debug, Clone)]
@@ -28,6 +29,14 @@ pub struct LongNameReport {
 #[derive(Debug, Default)]
 pub(super) struct LongNameHistory(BTreeMap<(String, WallTime), LongNameReport>);
 
+/// Whether `response` has errors that long names might explain.
+pub(super) fn has_errors(response: &[RenderApiSeries]) -> bool {
+    let errors = response.iter().filter(|series| series.has_name(ERRORS));
+    errors
+        .flat_map(|series| &series.datapoints)
+        .any(|(count, _)| count.is_some_and(|count| count > 0.0))
+}
+
 impl LongNameHistory {
     pub(super) fn update(&mut self, reports: Vec<LongNameReport>, now: WallTime) {
         for report in reports {
@@ -39,10 +48,7 @@ impl LongNameHistory {
     /// Sets the error counts to zero that coincide with long names, unless there are more errors than such lines.
     pub(super) fn clear_explained_errors(&self, response: &mut [RenderApiSeries], now: WallTime) {
         let mut coinciding_counts = Vec::new();
-        for series in response
-            .iter_mut()
-            .filter(|series| series.target.ends_with(ERRORS_COUNTER))
-        {
+        for series in response.iter_mut().filter(|series| series.has_name(ERRORS)) {
             let Some(&(_, newest)) = series.datapoints.last() else {
                 continue;
             };

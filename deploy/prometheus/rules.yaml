@@ -90,6 +90,13 @@ groups:
             unless on (mesh, node) job_instance:packetboat_node:info
           )
 
+      # A node with a spool that can read from none of its brokers. Its links to the databases work, but have nothing to write.
+      - record: job_instance:packetboat_starved_reader:info
+        expr: >-
+          1 + max by (job, instance) (
+            (packetboat_link_up + packetboat_link_paused) and on (job, instance, to) packetboat_link_source_info
+          ) == 1
+
       # A consumer whose link is not working reads no messages, so all sites look silent to it.
       - record: job_instance:packetboat_failing_consumer:info
         expr: >-
@@ -97,6 +104,7 @@ groups:
             last_over_time(packetboat_link_up[5m]) == 0 and on (job, instance, to) last_over_time(packetboat_link_database_info[5m])
           )
           and on (job, instance) last_over_time(packetboat_node_info{kind="consumer"}[5m])
+          or job_instance:packetboat_starved_reader:info
 
       # A consumer whose work a competing consumer can take over.
       - record: job_instance:packetboat_redundant_consumer:info
@@ -106,11 +114,12 @@ groups:
             or last_over_time(job_instance:packetboat_redundant_consumer:info[1h]) and on (job, instance) up == 0
           )
 
-      # The nodes that write to each database. The value is 1 if the node's link works or is paused.
+      # The nodes that write to each database. The value is 1 if the node's link works or is paused, and it can read its broker.
       - record: job_instance_database:packetboat_writer:up
         expr: >-
           max without (to) (
             packetboat_link_database_info and on (job, instance, to) (packetboat_link_up == 1 or packetboat_link_paused == 1)
+              unless on (job, instance) job_instance:packetboat_starved_reader:info
             or 0 * (packetboat_link_database_info or last_over_time(packetboat_link_database_info[1d]) and on (job, instance) up == 0)
           )
           * on (job, instance) group_left (mesh, node, region) topk by (job, instance) (1, job_instance:packetboat_node:info)
@@ -121,8 +130,9 @@ groups:
       # The writers of a database that none of them has reached for two minutes. A `for` would restart whenever `at_fault` changes.
       # At fault is, in order of precedence:
       #   1. the next hop at which the writer's link fails, which for a consumer may be its broker
-      #   2. the database, if the writers name no next hop, as while they are connecting
-      #   3. the writers, if all are down
+      #   2. the broker that a writer with a spool cannot read
+      #   3. the database, if the writers name no next hop, as while they are connecting
+      #   4. the writers, if all are down
       # A carbon that has been silent behind a relay for three minutes is a fault of its database too.
       - record: job_instance_database:packetboat_database_fault:info
         expr: >-
@@ -130,6 +140,10 @@ groups:
             job_instance_database:packetboat_writer:up * on (job, instance, database) group_left (at_fault) topk by (job, instance, database) (1,
               label_replace(last_over_time(packetboat_next_hop_failing[2m]) == 1, "at_fault", "$1", "next_hop", "(.+)")
               * on (job, instance, to) group_left (database) topk by (job, instance, to) (1, last_over_time(packetboat_link_database_info[2m]))
+            )
+            or on (job, instance, database) job_instance_database:packetboat_writer:up * on (job, instance) group_left (at_fault) topk by (job, instance) (1,
+              label_replace(last_over_time(packetboat_next_hop_failing[2m]) == 1, "at_fault", "$1", "next_hop", "(.+)")
+              and on (job, instance, to) last_over_time(packetboat_link_source_info[2m])
             )
             or on (mesh, database) label_replace(job_instance_database:packetboat_writer:up, "at_fault", "$1", "database", "(.+)")
               and on (job, instance) last_over_time(packetboat_link_up[2m]) == 0
@@ -255,7 +269,7 @@ groups:
             label_replace(packetboat_next_hop_failing, "at_fault", "$1", "next_hop", "(.+)")
             * on (job, instance) group_left (mesh) topk by (job, instance) (1, job_instance:packetboat_node:info)
             and on (job, instance, to) packetboat_link_up == 1
-            and on (job, instance, to) packetboat_link_database_info
+            and on (job, instance, to) (packetboat_link_database_info or packetboat_link_source_info)
           ) == 1
 
       # At fault for a stalled site is, in order of precedence:

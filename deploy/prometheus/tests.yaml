@@ -329,6 +329,24 @@ tests:
         expr: *firing
         exp_samples: [{ labels: '{alertname="PacketboatNextHopSlow", node="edge"}', value: 1 }]
 
+  - name: a collecting agent pages for a dead broker after two minutes, like a consumer
+    interval: 1m
+    input_series:
+      - *up
+      - *info
+      - { series: 'packetboat_link_database_info{instance="a:9613", to="graphite", database="db"}', values: 1x69 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="graphite"}', values: 1x69 }
+      - { series: 'packetboat_link_source_info{instance="a:9613", to="mq"}', values: 1x69 }
+      - { series: 'packetboat_link_up{instance="a:9613", to="mq"}', values: 1x9 0x29 1x29 }
+      - { series: 'packetboat_link_paused{instance="a:9613", to="mq"}', values: 0x69 }
+      - { series: 'packetboat_next_hop_failing{instance="a:9613", to="mq", next_hop="mq"}', values: 0x9 1x29 0x29 }
+    promql_expr_test:
+      - { eval_time: 11m, expr: *firing }
+      - eval_time: 12m
+        expr: count by (alertname, at_fault) (ALERTS{alertstate="firing"})
+        exp_samples: [{ labels: '{alertname="PacketboatDatabaseUnreached", at_fault="mq"}', value: 1 }]
+      - { eval_time: 69m, expr: *firing }
+
   - name: metrics wait in a broker
     interval: 1m
     input_series:

@@ -153,7 +153,7 @@ impl PrometheusSink {
     /// Reports the deliveries and the uptime of the database to `observer`. Call this before the first delivery.
     pub async fn observe_durability(&mut self, observer: Arc<dyn DurabilityObserver>) {
         let mut reader = UptimeReader::new(self.client.clone(), Arc::clone(&observer));
-        let first_reading = reader.read().await;
+        let first_reading = reader.read_before_first_delivery().await;
         if first_reading != Some(DurabilityEvent::Durable) {
             self.durability_observer = Some(observer);
             self.uptime_readings = Box::pin(reader.read_on_schedule(first_reading));

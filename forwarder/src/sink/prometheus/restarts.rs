@@ -79,8 +79,17 @@ impl UptimeReader {
         Self { client, observer, paths, process: None }
     }
 
+    /// Takes the first reading. The start timestamp has whole seconds, so this waits until a restart would change it.
+    pub(super) async fn read_before_first_delivery(&mut self) -> Option<DurabilityEvent> {
+        let event = self.read().await?;
+        if let DurabilityEvent::Running { uptime, .. } = event {
+            sleep(Duration::from_secs(1).saturating_sub(uptime)).await;
+        }
+        Some(event)
+    }
+
     /// Takes one reading and reports it. `None` if the server has failed.
-    pub(super) async fn read(&mut self) -> Option<DurabilityEvent> {
+    async fn read(&mut self) -> Option<DurabilityEvent> {
         let is_prometheus = self.client.database.lock().is_prometheus;
         let event = if is_prometheus {
             DurabilityEvent::Durable

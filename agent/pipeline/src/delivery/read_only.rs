@@ -57,6 +57,11 @@ impl ReadOnlyDelivery {
         self.0.carbon_caches.is_any_cache_full()
     }
 
+    /// Whether a carbon behind `link` has stopped reporting, even if that does not count as a loss yet.
+    pub fn is_carbon_silent(&self, link: &str) -> bool {
+        self.0.replays.is_carbon_silent(link)
+    }
+
     /// The recent drops behind each graphite-web.
     pub fn recent_carbon_drops(&self) -> Vec<CarbonDropStatus> {
         self.0.carbon_caches.recent_drops()

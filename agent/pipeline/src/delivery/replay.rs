@@ -120,6 +120,15 @@ impl ReplayManager {
         self.break_recorded.notify_one();
     }
 
+    /// Whether a carbon behind `link` has stopped reporting, even if that does not count as a loss yet.
+    pub fn is_carbon_silent(&self, link: &str) -> bool {
+        let coordinator = self.coordinator.lock();
+        coordinator
+            .report_coverage
+            .get(link)
+            .is_some_and(|coverage| coverage.silent_since.is_some())
+    }
+
     /// Records how far the reports concerning `link` go. `None` once nobody reads them.
     pub(crate) fn set_report_coverage(&self, link: &str, coverage: Option<ReportCoverage>) {
         let coverage_by_link = &mut self.coordinator.lock().report_coverage;

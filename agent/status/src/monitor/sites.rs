@@ -88,10 +88,11 @@ impl NodeMonitor {
         let mut outages = LocalOutages { is_rejecting, ..LocalOutages::default() };
         let restarts = self.0.delivery.replays().restarts;
         for link in &components.links {
-            if restarts
+            let name = link.watch.name();
+            let is_losing = restarts
                 .iter()
-                .any(|restart| restart.is_ongoing && restart.link == link.watch.name())
-            {
+                .any(|restart| restart.is_ongoing && restart.link == name);
+            if is_losing || self.0.delivery.is_carbon_silent(name) {
                 let databases = link.next_hops.iter().filter_map(|next_hop| next_hop.database.clone());
                 outages.databases.extend(databases);
             }

@@ -105,6 +105,11 @@ impl RenderApi for HttpRenderApi {
                 .map_err(|_| anyhow!("the response is not from its render API"))?;
 
             series.retain(|series| web.includes_instance(series.instance_name(&web.prefix)));
+
+            // The range of `u32` keeps all arithmetic on timestamps from overflowing.
+            for (_, timestamp) in series.iter_mut().flat_map(|series| &mut series.datapoints) {
+                *timestamp = (*timestamp).clamp(0, u32::MAX.into());
+            }
             Ok(series)
         })
     }

@@ -83,10 +83,8 @@ impl InstanceReports {
             _ => return,
         };
 
-        // The range of `u32` keeps all arithmetic on timestamps from overflowing.
         let mut previous_timestamp = None;
         for &(value, timestamp) in datapoints {
-            let timestamp = timestamp.clamp(0, u32::MAX.into());
             if let Some(value) = value {
                 reports.insert(timestamp, value.max(0.0));
             }

@@ -13,7 +13,7 @@ pub(crate) struct RemoteWritePathNodes {
     after_listener: HashSet<String>,
     /// Nodes whose metrics reach a remote write database.
     before_prometheus: HashSet<String>,
-    /// Those of them that must keep the order of the metrics for it.
+    /// Nodes whose metrics must reach a remote write database in order.
     before_ordered_writer: HashSet<String>,
     /// Nodes whose metrics reach Graphite.
     before_graphite: HashSet<String>,

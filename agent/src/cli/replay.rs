@@ -69,7 +69,9 @@ pub(super) fn run(arguments: &ReplayArguments) -> Result<(), CliError> {
             .range
             .ensure_rollups_are_safe(Some(&status), link.as_deref(), now)?;
 
-        let (first_ms, last_ms, site) = (period.first, period.last, arguments.site.clone());
+        let first_ms = period.first;
+        let last_ms = period.last;
+        let site = arguments.site.clone();
         let request = match link {
             Some(link) => ControlRequest::ReplayToDatabase { first_ms, last_ms, site, link },
             None => ControlRequest::Replay { first_ms, last_ms, site },

@@ -29,7 +29,7 @@ pub struct NextHopDetails {
     /// See [`Link::is_best_effort_copy`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_copy: bool,
-    /// Whether the link receives metrics from this node, instead of sending them there.
+    /// Whether the link reads metrics from the next hop, instead of sending them there.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_source: bool,
     /// See [`Link::leads_only_to_remote_write`].

@@ -34,7 +34,8 @@ pub(super) fn report_moves_and_additions(
         let run = format!("run this once all nodes have the change: {command}");
 
         if !added.is_empty() && !removed.is_empty() {
-            let (from, to) = (join(removed), join(added));
+            let from = join(removed);
+            let to = join(added);
             let mut text = format!("{kind} moves from {from} to {to}");
             if upstreams[0]
                 .graphite()

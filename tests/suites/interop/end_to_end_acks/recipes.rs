@@ -9,7 +9,8 @@ use super::*;
 
 impl AckedMesh {
     fn write_topology_with_databases(&mut self, carbon: &CarbonCache, victoria: &DatabaseServer) {
-        let (carbon, victoria) = (carbon.address(), victoria.address());
+        let carbon = carbon.address();
+        let victoria = victoria.address();
         let to =
             format!("to: ['graphite://{carbon}', 'prometheus+http://{victoria}/prometheus/api/v1/write']");
         self.consumer_settings = CONSUMERS.map(|_| to.clone());

@@ -57,7 +57,7 @@ pub struct RecentCarbonDrops {
     pub counter: String,
     /// The instances at which it has risen.
     pub instances: Vec<String>,
-    /// What an operator can do about it.
+    /// The steps that stop these drops.
     pub remedy: String,
     /// The start of the deliveries that may be affected.
     pub first_ms: WallTime,
@@ -77,7 +77,7 @@ impl RecentCarbonDrops {
         self.cause().filter(|cause| !cause.is_reported())
     }
 
-    /// What the counter means. `None` if it is from another release.
+    /// The cause of the drops. `None` for a counter that this release does not know.
     pub fn cause(&self) -> Option<ContactBreakCause> {
         let counter = DROP_COUNTERS.iter().find(|counter| counter.name == self.counter)?;
         Some(counter.cause)

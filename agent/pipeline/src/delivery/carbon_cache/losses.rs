@@ -75,9 +75,9 @@ impl LossEvidence<'_> {
             .iter()
             .filter(|series| series.has_name(SIZE) && !series.has_values());
         let names: Vec<_> = sizes.map(|series| series.instance_name(&self.web.prefix)).collect();
-        let is_listed = |name: &&&str| self.web.instances.iter().any(|pattern| pattern.as_str() == **name);
+        let is_listed = |name: &str| self.web.instances.iter().any(|pattern| pattern.as_str() == name);
 
-        match names.iter().find(is_listed) {
+        match names.iter().find(|name| is_listed(name)) {
             Some(&name) => Some(name.to_owned()),
             None if self.caches.is_empty() && !names.is_empty() => Some(self.name_of_all_caches()),
             None => None,

@@ -398,7 +398,7 @@ impl ReplayCoordinator {
                 return restart.mark_unverified(reason, now);
             }
 
-            // What has dropped the metrics may drop their replay too.
+            // The same limit or relay may drop the replay too, so wait for a later report.
             let delivered_at = *restart.replay_delivered_ms.get_or_insert(now);
             let coverage = self.report_coverage.get(&restart.link);
             if matches!(restart.cause, ContactBreakCause::CreatesThrottled | ContactBreakCause::RelayDrops)

@@ -19,7 +19,8 @@ impl ReplayCoordinator {
             .delivered_ms
             .keys()
             .filter(|link| !self.plan.database_links.contains_key(*link));
-        if removed_links.count() * new_links.len() > 1 {
+        let possible_successions = removed_links.count() * new_links.len();
+        if possible_successions > 1 {
             self.abandon_sole_copies();
         }
         self.reassign_pending_replays(&new_links);

@@ -52,7 +52,7 @@ impl ReplayCoordinator {
 
         self.needs_saving = true;
 
-        // The new loss covers what was dropped of the previous replay.
+        // The new loss includes any drops from the previous replay.
         for restart in &mut self.state.restarts {
             if restart.link == link && restart.awaits_next_report() {
                 restart.state = RestartRecoveryState::Replayed;

@@ -376,7 +376,8 @@ fn a_restart_that_a_proxy_has_hidden_is_replayed_once_despite_later_deliveries()
     writer.observe(90, DurabilityEvent::Delivered);
 
     for (seconds, uptime) in [(100, 20), (400, 320)] {
-        let (uptime, write_delay) = (Duration::from_secs(uptime), Duration::from_secs(30));
+        let uptime = Duration::from_secs(uptime);
+        let write_delay = Duration::from_secs(30);
         writer.observe(seconds, DurabilityEvent::Running { uptime, write_delay });
 
         let [replay] = &writer.coordinator.state.replays[..] else {
@@ -420,7 +421,8 @@ fn a_consumer_with_several_databases_asks_the_sites_for_the_one_that_broke() {
     for has_sole_copy in [false, true] {
         let mut writer = CoordinatorFixture::new(Some(WINDOW));
         let plan = &mut writer.coordinator.plan;
-        (plan.has_several_databases, plan.has_competitors) = (true, true);
+        plan.has_several_databases = true;
+        plan.has_competitors = true;
         plan.node = "c1".to_owned();
         plan.database_links.get_mut("c1").unwrap().sources[0].agent = "c1".to_owned();
         if has_sole_copy {

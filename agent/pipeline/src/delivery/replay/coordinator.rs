@@ -657,47 +657,6 @@ impl ReplayRequestProgress {
     }
 }
 
-impl GraphiteRestartRecord {
-    /// Whether its replay has been delivered, and the counters have yet to show that nothing of it was dropped.
-    pub fn awaits_next_report(&self) -> bool {
-        self.state == RestartRecoveryState::Replaying && self.replay_delivered_ms.is_some()
-    }
-
-    fn new(link: &str, server: &str, cause: ContactBreakCause, range: TimeRange, now: WallTime) -> Self {
-        Self {
-            link: link.to_owned(),
-            server: server.to_owned(),
-            cause,
-            detected_ms: now,
-            first_ms: range.first,
-            last_ms: range.last,
-            state: RestartRecoveryState::Waiting,
-            is_ongoing: false,
-            expects_replay: false,
-            replay: None,
-            ended_ms: None,
-            reason: None,
-            replay_delivered_ms: None,
-        }
-    }
-
-    fn mark_unverified(&mut self, reason: String, now: WallTime) {
-        tracing::info!(
-            link = self.link,
-            server = self.server,
-            reason,
-            "{} {}, because {}; the latest deliveries are unverified",
-            self.cause.database(),
-            self.cause.describe_effect(),
-            self.cause.describe()
-        );
-
-        self.state = RestartRecoveryState::Unverified;
-        self.reason = Some(reason);
-        self.ended_ms = Some(now);
-    }
-}
-
 fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -> ReplayRequestProgress {
     let initial_progress = |source: &UpstreamBacklogRef| ReplaySourceProgress {
         agent: source.agent.clone(),

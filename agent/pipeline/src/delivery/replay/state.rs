@@ -90,6 +90,53 @@ pub struct GraphiteRestartRecord {
     pub replay_delivered_ms: Option<WallTime>,
 }
 
+impl GraphiteRestartRecord {
+    /// Whether its replay has been delivered, and no report has confirmed yet that it was stored.
+    pub fn awaits_next_report(&self) -> bool {
+        self.state == RestartRecoveryState::Replaying && self.replay_delivered_ms.is_some()
+    }
+
+    pub(super) fn new(
+        link: &str,
+        server: &str,
+        cause: ContactBreakCause,
+        range: TimeRange,
+        now: WallTime,
+    ) -> Self {
+        Self {
+            link: link.to_owned(),
+            server: server.to_owned(),
+            cause,
+            detected_ms: now,
+            first_ms: range.first,
+            last_ms: range.last,
+            state: RestartRecoveryState::Waiting,
+            is_ongoing: false,
+            expects_replay: false,
+            replay: None,
+            ended_ms: None,
+            reason: None,
+            replay_delivered_ms: None,
+        }
+    }
+
+    pub(super) fn mark_unverified(&mut self, reason: String, now: WallTime) {
+        tracing::info!(
+            link = self.link,
+            server = self.server,
+            reason,
+            "{} {}, because {}; the latest deliveries are unverified",
+            self.cause.database(),
+            self.cause.describe_effect(),
+            self.cause.describe()
+        );
+
+        self.state = RestartRecoveryState::Unverified;
+        self.reason = Some(reason);
+        self.ended_ms = Some(now);
+    }
+}
+
 /// Why a writer has lost contact with a Graphite server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

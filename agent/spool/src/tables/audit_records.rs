@@ -10,13 +10,14 @@ use crate::global_batch_id::public_epoch_name;
 use crate::sqlite::read_optional_time;
 use crate::tables::salvage::progress;
 use crate::tables::seen::{self, SeqChunks, SeqSetName};
+use crate::tables::sql::sql;
 
 /// The batches that a node accepted, and the outcome of each.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AuditRecords {
     /// Whether batches are still being copied from a corrupt file, which makes [`Self::kept`] incomplete.
     pub is_salvaging: bool,
-    /// The batches that the spool keeps.
+    /// The batches that the spool has yet to deliver.
     pub kept: SeqsByEpoch,
     /// All records in the spool, keyed by name.
     pub records: BTreeMap<String, SeqsByEpoch>,
@@ -82,14 +83,15 @@ pub(crate) fn read_audit_records(db: &Connection) -> Result<AuditRecords, rusqli
     })
 }
 
-/// The sequence numbers of the batches that are in the spool.
+/// The sequence numbers of the undelivered batches.
 fn read_stored_seqs(tx: &Connection) -> Result<SeqsByEpoch, rusqlite::Error> {
     let epochs_by_identity: HashMap<i64, Epoch> = tx
         .prepare("SELECT id, epoch FROM identity")?
         .query_map([], |row| Ok((row.get(0)?, Epoch(row.get(1)?))))?
         .collect::<Result<_, _>>()?;
 
-    let chunks = collect_into_chunks(tx.prepare("SELECT identity, seq FROM batch")?.query([])?)?;
+    let sql = sql!("SELECT identity, seq FROM batch WHERE id IN (SELECT batch FROM delivery WHERE state IN " UNDELIVERED ")");
+    let chunks = collect_into_chunks(tx.prepare(sql)?.query([])?)?;
     Ok(group_by_epoch(chunks, |identity: i64| epochs_by_identity.get(&identity).copied()))
 }
 

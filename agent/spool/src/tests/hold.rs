@@ -630,3 +630,22 @@ fn a_replay_in_a_stopped_spool_leaves_a_removed_link_alone() {
     assert_eq!(run_replay(&mut spool, 0..=0, None).len(), 1);
     assert_eq!((line_counts(&spool, 0), line_counts(&spool, 1)), ([3, 3, 3], [3, 0, 3]));
 }
+
+#[test]
+fn an_audit_does_not_count_held_batches_as_undelivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
+    let has_undelivered = || {
+        !ReadOnlySpool::open(dir.path())
+            .unwrap()
+            .audit_records()
+            .unwrap()
+            .kept
+            .is_empty()
+    };
+
+    append_text(&mut spool, "a 1 1\n");
+    assert!(has_undelivered());
+    deliver_all(&mut spool, 0, Lane::Backlog, 0);
+    assert!(!has_undelivered());
+}

@@ -134,7 +134,16 @@ impl Spool {
         match self.make_space(SpoolWritePurpose::Transfer { is_drained }, now)? {
             SpaceGrant::Now => {}
             SpaceGrant::Soon => return Ok(true),
-            SpaceGrant::AfterDelivery => return Ok(false),
+            SpaceGrant::AfterDelivery if self.budget.usage.held_bytes == 0 => return Ok(false),
+            SpaceGrant::AfterDelivery => {
+                // The drained batches are held, but the undelivered ones in the corrupt file matter more.
+                let bytes = self.budget.limits.max_slice_bytes();
+                let evicted = self.transact(|transaction| {
+                    transaction.replay_pins.is_enforced = false;
+                    transaction.evict_held(bytes)
+                })?;
+                return Ok(evicted.batches > 0);
+            }
         }
 
         match self.copy_salvage_slice(now) {

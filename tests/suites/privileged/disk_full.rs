@@ -212,6 +212,16 @@ fn a_move_into_a_ring_waits_for_its_shards_on_a_full_disk() {
 /// the link has drained the previous one.
 #[test]
 fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
+    check_salvage(0);
+}
+
+/// The disk never fills up, which would evict the held batches anyway.
+#[test]
+fn held_batches_do_not_stop_a_salvage_on_a_small_disk() {
+    check_salvage(RESERVE_BYTES * 3 / 2);
+}
+
+fn check_salvage(free_bytes: u64) {
     let disk = SmallDisk::with_size_mib(DISK_MIB);
     let fixture = AgentFixture::new("disk-full-salvage");
     let topology = fixture.write_topology(&spool_settings(&disk));
@@ -230,6 +240,7 @@ fn an_agent_salvages_a_damaged_file_on_a_full_disk() {
     drop(database);
 
     disk.fill();
+    disk.shrink_filler(free_bytes);
     agent.restart();
     agent.wait_until_healthy();
     assert!(agent.backlog(LINK) > 0);

@@ -1,12 +1,12 @@
-//! Recognizes a path that is down more than it is up. At the default pace, its backlog would grow forever. Pure.
+//! Recognizes a path that is down about half of the time or more. At the default pace, its backlog would grow forever. Pure.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A shorter silence is an ordinary delay.
-const MIN_OUTAGE: Duration = Duration::from_secs(10);
+/// A shorter silence is an ordinary delay, unless the session has ended.
+const MIN_SILENT_OUTAGE: Duration = Duration::from_secs(10);
 /// Two outages may be a single incident.
 const OUTAGES_FOR_PATTERN: usize = 3;
 /// An outage counts as at most this multiple of the shortest one in the pattern. The rest of its backlog is paced.
@@ -55,22 +55,25 @@ impl IntermittentLinkDetector {
     /// Records for how long the path has left batches without an acknowledgement, or `None` without a session.
     pub(super) fn observe(&mut self, silence: Option<Duration>, now: Instant) {
         match silence {
-            Some(silence) if silence < MIN_OUTAGE => self.on_contact(now.checked_sub(silence).unwrap_or(now)),
-            _ => self.is_down = now - self.up_until >= MIN_OUTAGE,
+            Some(silence) if silence < MIN_SILENT_OUTAGE => self.on_contact(silence, now),
+            _ => self.is_down = true,
         }
     }
 
-    fn on_contact(&mut self, acknowledged_at: Instant) {
+    fn on_contact(&mut self, silence: Duration, now: Instant) {
         if std::mem::take(&mut self.is_down) {
-            self.record_outage_until(acknowledged_at);
-            self.up_since = acknowledged_at;
+            self.record_outage_until(now);
+            self.up_since = now;
             self.burst = self.next_burst();
         }
-        self.up_until = self.up_until.max(acknowledged_at);
+        self.up_until = self
+            .up_until
+            .max(self.up_since)
+            .max(now.checked_sub(silence).unwrap_or(now));
 
         // The default pace has made up for all outages, so the pattern has ended.
         let uptime = self.contacts.iter().sum::<Duration>() + (self.up_until - self.up_since);
-        if uptime > self.outages.iter().sum::<Duration>() {
+        if uptime > self.outages.iter().sum::<Duration>().mul_f64(BURST_PER_OUTAGE) {
             self.outages.clear();
             self.contacts.clear();
         }
@@ -97,9 +100,6 @@ impl IntermittentLinkDetector {
         let uptime: Duration = self.contacts.iter().sum();
         let mean_outage = downtime.as_secs_f64() / self.outages.len() as f64;
         let mean_contact = uptime.as_secs_f64() / self.contacts.len() as f64;
-        if mean_outage <= mean_contact {
-            return None;
-        }
 
         let usable_seconds = (mean_contact - RECONNECT_TIME.as_secs_f64()).max(1.0);
         let ends_at = self.up_since + *self.contacts.iter().max()? + RECONNECT_TIME;

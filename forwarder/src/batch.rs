@@ -114,9 +114,6 @@ pub fn count_metrics(content: &[u8]) -> u32 {
     u32::try_from(lines).unwrap_or(u32::MAX)
 }
 
-/// whisper keeps one value per interval of its finest archive. The usual intervals divide this slot.
-pub const SLOT_SECONDS: i64 = 60;
-
 /// The name and the timestamp of a stored line, `name value timestamp`.
 pub fn name_and_timestamp(line: &[u8]) -> (&[u8], &[u8]) {
     let line = line.trim_ascii_end();
@@ -125,21 +122,15 @@ pub fn name_and_timestamp(line: &[u8]) -> (&[u8], &[u8]) {
     (&line[..name_end], &line[timestamp_start..])
 }
 
-/// The offset just after the line that contains the byte at `offset`, and after the lines for the same series and slot
-/// that follow it. These must share a connection, because Graphite keeps the value that it reads last.
-pub(crate) fn end_of_slot(text: &[u8], offset: usize) -> Option<usize> {
-    let series_and_slot = |line| {
-        let (name, timestamp) = name_and_timestamp(line);
-        let seconds: f64 = String::from_utf8_lossy(timestamp).parse().unwrap_or_default();
-        (name, (seconds / SLOT_SECONDS as f64).floor())
-    };
-
+/// The offset just after the line that contains the byte at `offset`, and after the lines of the same series that follow
+/// it, up to the size of a batch. These must share a connection, because Graphite keeps the value that it reads last.
+pub(crate) fn end_of_series(text: &[u8], offset: usize) -> Option<usize> {
     let start = memchr::memrchr(b'\n', text.get(..offset)?).map_or(0, |newline| newline + 1);
     let mut end = offset + memchr::memchr(b'\n', &text[offset..])? + 1;
 
-    let first = series_and_slot(&text[start..end]);
+    let (name, _) = name_and_timestamp(&text[start..end]);
     for line in text[end..].split_inclusive(|&byte| byte == b'\n') {
-        if series_and_slot(line) != first {
+        if name_and_timestamp(line).0 != name || end - start >= MAX_BATCH_RAW_BYTES {
             break;
         }
         end += line.len();

@@ -17,6 +17,9 @@ const EPOCH_PREFIX: &[u8; 6] = b"replay";
 pub struct DatabaseTag(u32);
 
 impl DatabaseTag {
+    /// Stands for every Graphite behind the reader.
+    pub const ANY_GRAPHITE: Self = Self(1);
+
     /// The tag of the database behind the link `name`.
     pub fn new(name: &str, is_graphite: bool) -> Self {
         Self((crc32c(name.as_bytes()) & !1) | u32::from(is_graphite))

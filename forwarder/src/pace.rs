@@ -8,7 +8,8 @@
 //! depth = the largest burst in the last ten minutes, and at least two seconds of the rate
 //! ```
 //!
-//! Fresh lines never wait, and can overdraw the bucket by one depth. Backlogs and replays wait for their tokens. A reader
+//! Fresh lines never wait, and can overdraw the bucket by one depth. Backlogs wait for their tokens, and a replay feeds the backlog
+//! at a fraction of that pace. A reader
 //! uses the sum of its senders' buckets (`senders`, `reader`). The second term of the rate is replaced by [`CacheFeedback`], and
 //! raised on a path that is mostly down (`intermittent`).
 
@@ -46,8 +47,10 @@ const MIN_BACKLOG_PAUSE: Duration = Duration::from_millis(500);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A replay adds only this much of the usual rate, because the cache may have been what caused the crash.
 const REPLAY_SPEED: f64 = 0.5;
-/// A replay uses the depth of the bucket no faster than this. Repeating a burst as a burst could lose it again.
-const REPLAY_PEAK_PER_RATE: f64 = 2.0;
+/// Without evidence of a restart, the cache is as full as ever, and a replay adds even less.
+const PRECAUTION_SPEED: f64 = 0.2;
+/// A replay adds this much of its rate to the backlog at once.
+const REPLAY_STEP: Duration = Duration::from_secs(1);
 /// A burst of fresh metrics spills into the backlog lane. `max_bandwidth` leaves it alone for this long.
 const MAX_SPILL_DURATION: Duration = Duration::from_secs(60);
 
@@ -98,6 +101,15 @@ pub enum Traffic {
     Backlog,
 }
 
+/// Why lines are sent again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayCause {
+    /// The database lacks them, or an operator has requested them.
+    Loss,
+    /// The database probably has them.
+    Precaution,
+}
+
 /// The pacer of one backlog or reader. Clones share state. It limits nothing until it has a policy or feedback.
 #[derive(Debug, Clone)]
 pub struct CatchUpPacer(Arc<Mutex<PacerState>>);
@@ -129,6 +141,7 @@ struct PacerState {
 
     backlog_paused_until: Option<Instant>,
     next_replay_step_at: Option<Instant>,
+    replay_cause: ReplayCause,
     /// When each kind of delay was last imposed, for the status.
     bandwidth_limited_at: Option<Instant>,
     fresh_paused_at: Option<Instant>,
@@ -162,6 +175,7 @@ impl CatchUpPacer {
             spilled_since: None,
             backlog_paused_until: None,
             next_replay_step_at: None,
+            replay_cause: ReplayCause::Loss,
             bandwidth_limited_at: None,
             fresh_paused_at: None,
         };
@@ -274,9 +288,26 @@ impl CatchUpPacer {
 
     /// The lines that a backlog should send together. The large batches of many small sites would add up to a flood.
     pub fn max_backlog_batch_lines(&self) -> u64 {
+        self.max_lines_within(Duration::from_secs_f64(MIN_DEPTH_SECONDS))
+    }
+
+    /// The fresh and older lines that the link may send in a `period`.
+    pub fn max_lines_within(&self, period: Duration) -> u64 {
         let state = self.0.lock();
         if state.limits_replays() {
-            round_to_u32(MIN_DEPTH_SECONDS * state.limiter.limit().rate).into()
+            round_to_u32(period.as_secs_f64() * state.limiter.limit().rate).into()
+        } else {
+            u64::MAX
+        }
+    }
+
+    /// The lines that a replay should add to the backlog at once.
+    pub fn replay_lines_per_step(&self, cause: ReplayCause) -> u64 {
+        let state = self.0.lock();
+        if state.limits_replays() {
+            round_to_u32(REPLAY_STEP.as_secs_f64() * state.replay_rate(cause))
+                .max(1)
+                .into()
         } else {
             u64::MAX
         }
@@ -284,28 +315,27 @@ impl CatchUpPacer {
 
     /// Whether a replay may add more lines to the backlog.
     pub fn may_replay(&self) -> bool {
-        let mut state = self.0.lock();
-        let now = Instant::now();
-        let is_step_due = state.next_replay_step_at.is_none_or(|time| time <= now);
-        let is_paused = state.limits_replays() && (!state.poll_pace_delay(now).is_zero() || !is_step_due);
-        !is_paused && !state.is_cache_full()
+        let state = self.0.lock();
+        let is_step_due = state.next_replay_step_at.is_none_or(|time| time <= Instant::now());
+        is_step_due && !state.is_cache_full()
     }
 
-    /// Charges `lines` that a replay has added to the backlog.
-    pub fn charge_replay(&self, lines: u64) {
+    /// Delays the next step of a replay that has added `lines` to the backlog. They take their tokens when they are sent.
+    pub fn charge_replay(&self, lines: u64, cause: ReplayCause) {
         let mut state = self.0.lock();
-        let now = Instant::now();
         if !state.limits_replays() {
             return;
         }
 
-        let peak_rate = REPLAY_PEAK_PER_RATE * state.limiter.limit().rate;
-        state.next_replay_step_at = Some(now + Duration::from_secs_f64(lines as f64 / peak_rate));
-
-        // A paced backlog pays one token per line when it is sent.
-        let paid_later = if state.limits_backlog() { 1.0 } else { 0.0 };
-        let cost = state.with_competitors(lines as f64) * (state.tokens_per_replayed_line() - paid_later);
-        state.limiter.charge_backlog(cost, now);
+        // The spool asks only about once per step, so a step that is slightly late does not delay the next.
+        let now = Instant::now();
+        let due_at = state
+            .next_replay_step_at
+            .filter(|&time| now - time <= REPLAY_STEP)
+            .unwrap_or(now);
+        state.next_replay_step_at =
+            Some(due_at + Duration::from_secs_f64(lines as f64 / state.replay_rate(cause)));
+        state.replay_cause = cause;
     }
 
     /// Whether the link is making up for its outages, and must not wait for its readers.
@@ -354,12 +384,15 @@ impl PacerState {
         }
     }
 
-    fn tokens_per_replayed_line(&self) -> f64 {
-        if self.feedback.is_some() {
-            return 1.0;
-        }
-        let replay_rate = (REPLAY_SPEED * self.usage.usual_rate).max(self.settings.floor);
-        (self.usage.usual_rate / replay_rate).max(1.0)
+    /// The lines per second that a replay may add. With feedback, only the bucket limits it.
+    fn replay_rate(&self, cause: ReplayCause) -> f64 {
+        let rate_after_loss = (REPLAY_SPEED * self.default_extra_rate()).max(self.settings.floor);
+        let rate = match (self.feedback, cause) {
+            (Some(_), _) => self.limiter.limit().rate,
+            (None, ReplayCause::Loss) => rate_after_loss,
+            (None, ReplayCause::Precaution) => rate_after_loss * PRECAUTION_SPEED / REPLAY_SPEED,
+        };
+        (rate / self.with_competitors(1.0)).max(1.0)
     }
 
     /// A consumer assumes that each competitor has as many `lines` as it has itself.

@@ -76,7 +76,8 @@ impl SpoolConfig {
         };
 
         let mut links = self.link_sets[link_set].links.clone();
-        links.retain(|&link| self.links[link].database.is_some_and(is_selected));
+        let is_for_other_nodes = database == DatabaseTag::ANY_GRAPHITE;
+        links.retain(|&link| self.links[link].database.map_or(is_for_other_nodes, is_selected));
         links
     }
 
@@ -158,8 +159,10 @@ pub struct SpoolLinkConfig {
     pub is_uncompressed: bool,
     /// Whether its metrics end up only in Graphite, which could not store the buckets of a native histogram anyway.
     pub leads_only_to_graphite: bool,
-    /// Whether it sends the fresh values again that its backlog has overwritten. An aggregator would count them twice.
-    pub restores_newest_values: bool,
+    /// What it does about the values that its backlog or a late message may have overwritten.
+    pub late_data: LateDataPolicy,
+    /// The `replay_window`, if it writes to Graphite.
+    pub replay_window: Option<Duration>,
     /// Batches that were accepted longer ago than this are dropped.
     pub max_age: Option<Duration>,
     /// How long to keep confirmed batches. With `None` they are deleted immediately.
@@ -168,6 +171,26 @@ pub struct SpoolLinkConfig {
     pub broker_queue: Option<Arc<str>>,
     /// Whether it retains each batch until a reader of that queue acknowledges it.
     pub awaits_acks: bool,
+}
+
+/// When a link sends values again that older ones may have overwritten in Graphite.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LateDataPolicy {
+    /// The link does not lead to Graphite, or an aggregator would count the values twice.
+    Ignore,
+    /// The link keeps strict order, or may have only some of the values of a series. It corrects only its replays, at once.
+    #[default]
+    CorrectReplays,
+    /// The next hop keeps the order in which it gets the batches, so only fresh batches can overtake a backlog.
+    CorrectIfOvertaken,
+    /// Competing readers or parallel connections can also reorder the backlog itself.
+    Correct,
+}
+
+impl LateDataPolicy {
+    pub(crate) fn corrects_delays(self) -> bool {
+        matches!(self, Self::CorrectIfOvertaken | Self::Correct)
+    }
 }
 
 impl SpoolLinkConfig {

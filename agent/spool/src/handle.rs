@@ -200,7 +200,6 @@ impl SpoolHandle {
         running: Vec<String>,
     ) -> Result<Option<Self>, SpoolClosedError> {
         let apply_config = move |spool: &mut Spool| {
-            spool.save_overtaking_values();
             spool.reconfigure(config, &running)?;
             Ok(ConfiguredLinks::from_spool(spool))
         };

@@ -11,7 +11,6 @@
 pub(super) mod freshness;
 mod lanes;
 mod leasing;
-pub(super) mod newest_values;
 mod overtaking;
 mod pacing;
 pub(super) mod read_ahead;
@@ -31,7 +30,6 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::newest_values::OvertakingValues;
 use self::overtaking::SiteOvertakingTracker;
 use self::span::{LeasableRowSpan, LeasableRowSpanKind};
 use self::table::{LanePair, LeaseTable, LeasedRows, first_row_of_lease};
@@ -67,8 +65,6 @@ pub(super) struct LinkLeases {
     pub(super) is_hold_waived: AtomicBool,
     /// Set by the link when it starts.
     pub(super) pacer: Mutex<CatchUpPacer>,
-    /// A source holds this lock while it takes a batch.
-    pub(super) overtaking_values: Mutex<OvertakingValues>,
 }
 
 impl LinkLeases {
@@ -89,6 +85,7 @@ impl LinkLeases {
                 backlog: BatchRowId::NONE,
             },
             last_aged_row: border.unwrap_or(last_committed),
+            last_sent: LanePair::default(),
             has_postponed_rows: false,
             late_rows: BTreeMap::new(),
             ready: Default::default(),
@@ -111,7 +108,6 @@ impl LinkLeases {
             unacked_summary: Mutex::default(),
             is_hold_waived: AtomicBool::new(false),
             pacer: Mutex::new(CatchUpPacer::new(name)),
-            overtaking_values: Mutex::default(),
             release_signals: Default::default(),
         }
     }
@@ -166,6 +162,18 @@ impl LinkLeases {
         has_unsent
             || table.has_postponed_rows
             || table.in_flight.values().any(|rows| rows.lane == Lane::Backlog)
+    }
+
+    /// The leases in flight that were sent as backlog, and the last row that was sent as fresh.
+    pub(super) fn backlog_in_flight(&self) -> (Vec<RangeInclusive<BatchRowId>>, BatchRowId) {
+        let table = self.table.lock();
+        let sent_rows = ..=table.last_sent.backlog;
+        let leases = table
+            .in_flight
+            .range(sent_rows)
+            .chain(table.awaiting_commit.range(sent_rows));
+        let backlog = leases.filter(|(_, rows)| rows.lane == Lane::Backlog);
+        (backlog.map(|(&first, rows)| first..=rows.last).collect(), table.last_sent.fresh)
     }
 
     /// Whether `lane` has a batch that is queued or read ahead.

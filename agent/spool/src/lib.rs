@@ -38,7 +38,8 @@
 //! **End-to-end acknowledgements.** A link to a broker can keep its batches until a consumer acknowledges them
 //! (`retention`).
 //!
-//! **Replay.** A link can also hold delivered batches, and send them again on request (`replay`).
+//! **Replay.** A link can also hold delivered batches, and send them again on request, or if late data may have overwritten
+//! them (`replay`).
 //!
 //! **Space.** One budget decides what may be written and what is reclaimed (`space`). The spool preallocates space for
 //! confirmations before it appends a batch, and keeps a reserve file for file systems that cannot preallocate
@@ -105,7 +106,7 @@ pub use change::{
     BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction, SpoolChangeError, SpoolChangeProgress,
 };
 pub use commit_policy::OpenBatchTiming;
-pub use config::{LinkSet, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
+pub use config::{LateDataPolicy, LinkSet, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 pub use error::{SpoolClosedError, SpoolError, SpoolReadError};
 use file::SpoolDirectory;
 pub use file::SpoolOpenError;
@@ -327,6 +328,7 @@ impl Spool {
         if let Err(error) = spool.migrate_provisional_batches() {
             tracing::debug!(%error, "cannot migrate the provisional batches; the next start tries again");
         }
+        spool.note_newest_values_files(now);
         spool.refresh_usage();
         spool.preallocate_wal();
         Ok(spool)

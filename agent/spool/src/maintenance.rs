@@ -3,7 +3,6 @@
 pub(super) mod aside;
 pub(super) mod compaction;
 pub(super) mod expiry;
-mod newest_values;
 pub(super) mod records;
 
 use std::cell::RefCell;
@@ -337,7 +336,6 @@ impl Spool {
         self.continue_set_aside_requeue()?;
         self.drop_expired(reading)?;
         self.postpone_batches_older_than_a_day(now)?;
-        self.restore_newest_values(now)?;
         self.evaluate_reader_acks(now)?;
         self.expire_held(reading)?;
         self.trim_bookkeeping_tables()?;
@@ -588,12 +586,17 @@ impl Spool {
     ) -> Result<bool, SpoolError> {
         // The clock may have been corrected while the agent was stopped.
         let recent_range = unexpired_timestamps(cutoff, now);
-        let is_expired = |batch: BatchHeldForReplay| {
-            batch.confirmed_at < cutoff && !recent_range.contains(&batch.max_timestamp)
+        let pins = self.replay_pins();
+        let policy = SpoolLink::index_of(&self.links, link).map(|index| self.config.links[index].late_data);
+        let first_needed = pins.first_needed_for_correction(&self.db, link, policy.unwrap_or_default())?;
+        let is_expired = |held: BatchHeldForReplay| {
+            held.batch < first_needed
+                && held.confirmed_at < cutoff
+                && !recent_range.contains(&held.max_timestamp)
         };
 
         // Check before starting a transaction, so that an idle spool stays idle.
-        let oldest = held::oldest_unpinned(&self.db, &[link], &self.replay_pins())?;
+        let oldest = held::oldest_unpinned(&self.db, &[link], &pins)?;
         if !oldest.is_some_and(is_expired) {
             return Ok(false);
         }

@@ -26,10 +26,7 @@ use crate::tables::names::QueueAndOriginTables;
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{deliveries, fragments, leased_batch, links, migration};
 use crate::transaction::ReplaySeqAllocator;
-use crate::{DropReason, Spool, SpoolConfig, SpoolError, SpoolLinkConfig};
-
-/// A Graphite that has restarted with the host may have lost the deliveries of this long.
-const REPLAY_WINDOW_MS: i64 = 10 * 60 * 1000;
+use crate::{DropReason, Spool, SpoolConfig, SpoolError};
 
 /// A spool file whose backlog is being merged.
 pub(crate) struct SpoolMerge {
@@ -125,11 +122,12 @@ impl SpoolMerge {
                 (Unacknowledged, BatchRowId::MIN),
                 (Queued, BatchRowId::MIN),
             ];
-            if config
-                .links
-                .iter()
-                .any(|link| link.name == link_name && needs_replay(link))
-                && let Some(first) = held::first_of_last_deliveries(&db, link, REPLAY_WINDOW_MS)?
+
+            // A Graphite that has restarted with the host may have lost the last deliveries. Behind a broker, the
+            // consumers notice the new spool.
+            let link_config = config.links.iter().find(|link| link.name == link_name);
+            if let Some(window) = link_config.and_then(|link| link.replay_window)
+                && let Some(first) = held::first_of_last_deliveries(&db, link, window)?
             {
                 first_batches.insert(0, (Held, first));
             }
@@ -178,15 +176,6 @@ impl SpoolMerge {
         }
         new_path
     }
-}
-
-/// Whether `link` writes to a Graphite that tolerates duplicates. Behind a broker, the consumers notice the new spool.
-fn needs_replay(link: &SpoolLinkConfig) -> bool {
-    let may_feed_aggregator = link.fresh_first && !link.restores_newest_values;
-    link.leads_only_to_graphite
-        && link.downstream_nodes.is_empty()
-        && link.broker_queue.is_none()
-        && !may_feed_aggregator
 }
 
 impl BatchReader {
@@ -313,7 +302,7 @@ impl Spool {
     ) -> Result<(), SpoolError> {
         let mut sequence = match backlog.sequence {
             Some(sequence) => sequence,
-            None => ReplaySeqAllocator::with_random_epoch(&self.db)?,
+            None => ReplaySeqAllocator::for_database(&self.db, None)?,
         };
         self.transact(|transaction| {
             for batch in slice {

@@ -1,48 +1,40 @@
-//! Sends delivered batches again, because the next hop may have lost them (I32, I38).
+//! Sends delivered lines again, because the next hop may have lost them (I32) or older lines may have overwritten them (I38).
 //!
 //! A replay is a cursor over the batches that a link holds. The batches stay held, so they never count as data that
 //! blocks a producer, and the replay pins them against expiry and eviction until the spool is full. Copies enter the
 //! backlog when the link's [pacer](forwarder::pace) allows it, and only while the link has no other backlog.
 //!
+//! Graphite keeps the last value that it reads for a slot, so **late data** can leave an older value behind: a backlog, a
+//! resend, a message that a reader has kept waiting, or the copies of a replay. Every pass therefore ends with a
+//! **correction**, which sends the last values of the affected series again. Other late data requests a replay that
+//! selects nothing. The link holds all batches from the first late one on, whatever its `hold`, until the correction ends.
+//!
 //! | module | job |
 //! |---|---|
 //! | `request` | which deliveries to send again |
+//! | `late_data` | requests the corrections |
 //! | `queue` | the unfinished requests of each link, and their file |
-//! | `pass` | reads the batches from the first selected one to the newest, and adds their copies to the backlog |
-//! | `collisions` | finds the later lines that the copies may have overwritten |
-//! | `slice` | arranges the lines that are in flight together, so that their order of arrival does not matter |
-//!
-//! # The last value wins
-//!
-//! Graphite keeps the last value that it reads for a point, and competing consumers reorder batches. Three rules keep a
-//! replay from leaving an older value behind:
-//!
-//! 1. Within a slice, all lines of a series for the same minute are in one batch, in their original order.
-//! 2. The next slice starts only after the previous slice is delivered.
-//! 3. A pass continues beyond its selection, and also sends every later line for a point that it has written.
-//!
-//! The rules see only this spool and this link's order of sending. An older value can therefore remain in these cases:
-//!
-//! - The newer value passed through another agent or ring consumer, or another reader of the queue wrote it.
-//! - The replay waits in the spool of a later node, where fresh metrics overtake it.
-//! - Timestamps in different minutes share a whisper slot, or remote write samples are closer than the finest archive.
-//! - Competing consumers read a broker without end-to-end acknowledgements, so a slice is not known to be written.
-//! - The replay is cancelled or abandoned.
+//! | `pass` | serves the requests, with a `cursor` that reads batches, and `copies` that it adds to the backlog |
+//! | `correction` | the last phase of a pass. `last_values` selects its lines |
 
-mod collisions;
+mod copies;
+mod correction;
+mod cursor;
+mod last_values;
+pub(crate) mod late_data;
+mod newest_values_file;
 mod pass;
 pub(crate) mod queue;
 pub(crate) mod request;
-mod slice;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::{TimeRange, WallTime};
+use forwarder::{Lane, TimeRange, WallTime};
 
 use self::pass::{PassStep, ReplayPass};
 use self::queue::LinkReplays;
-use crate::ids::BatchDeliveryState::{Queued, Unacknowledged};
+use self::request::QueuedReplay;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::held::{self, ReplayPins};
 use crate::tables::links::{self, ReplayHorizon};
@@ -51,6 +43,8 @@ use crate::{DeletedUnackedMetrics, Spool, SpoolError, SpoolLink};
 
 /// Competing consumers report the same loss within about this time, and one pass can serve them all.
 const MERGE_DELAY: Duration = Duration::from_secs(3);
+/// A message that is unacknowledged for longer than this is waiting in a backlog at the broker or at a consumer.
+const MAX_ACK_DELAY: Duration = Duration::from_secs(20);
 
 /// The progress of a link's replays. Requests are numbered from 1 in each process, and finish in that order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -149,7 +143,7 @@ impl Spool {
     fn advance_link_replay(&mut self, index: LinkIndex, now: WallTime) -> Result<bool, SpoolError> {
         let link = self.links[index].id;
         let Some(mut pass) = self.in_memory.replays.link_mut(link).pass.take() else {
-            return self.start_pass_if_due(link, now);
+            return self.start_pass_if_due(index, now);
         };
 
         let step = pass.advance(self, index, now);
@@ -167,7 +161,9 @@ impl Spool {
                 Ok(true)
             }
             PassStep::Finished => {
-                tracing::info!(link = self.config.links[index].name, "a replay has ended");
+                if self.in_memory.replays.backlog(link).is_some() {
+                    tracing::info!(link = self.config.links[index].name, "a replay has ended");
+                }
                 self.in_memory.replays.finish_pass(link);
                 Ok(true)
             }
@@ -175,51 +171,48 @@ impl Spool {
     }
 
     /// Starts a pass for the oldest requests with the same database, once the link has delivered what it had accepted before them.
-    fn start_pass_if_due(&mut self, link: LinkRowId, now: WallTime) -> Result<bool, SpoolError> {
+    fn start_pass_if_due(&mut self, index: LinkIndex, now: WallTime) -> Result<bool, SpoolError> {
+        let link = self.links[index].id;
+        let has_delayed_batches = self.has_delayed_batches(index, now);
         let LinkReplays { waiting, last_inherited_batch, .. } = self.in_memory.replays.link_mut(link);
         let Some(oldest) = waiting.first() else {
             return Ok(false);
         };
 
+        // A correction grows with each late batch, and the request for a loss may be merged with another.
+        let is_loss = oldest.selection.lost_ms.is_some() && !oldest.is_correction();
         let merge_period = oldest.requested_ms..oldest.requested_ms + MERGE_DELAY;
-        if oldest.selection.lost_ms.is_some() && merge_period.contains(&now) {
+        if (is_loss && merge_period.contains(&now))
+            || (has_delayed_batches && waiting.iter().any(QueuedReplay::is_correction))
+        {
             return Ok(false);
         }
 
-        let last_batch = waiting
-            .iter()
-            .map(|request| request.last_batch)
-            .fold(*last_inherited_batch, Ord::max);
-        if !self.has_delivered(link, BatchRowId::MIN, last_batch)? {
+        let first_undelivered =
+            deliveries::first_in_transit(&self.db, link, &(BatchRowId::MIN..=BatchRowId::MAX))?;
+        let is_due = |request: &&QueuedReplay| {
+            let last_batch = request.last_batch.max(*last_inherited_batch);
+            request.selection.database == oldest.selection.database
+                && first_undelivered.is_none_or(|batch| batch > last_batch)
+        };
+        let requests: Vec<_> = waiting.iter().take_while(is_due).cloned().collect();
+        if requests.is_empty() {
             return Ok(false);
         }
+
+        let pass = ReplayPass::new(self, index, &requests)?;
 
         let replays = self.in_memory.replays.link_mut(link);
-        let database = replays.waiting[0].selection.database;
-        let requests = replays
-            .waiting
-            .iter()
-            .take_while(|request| request.selection.database == database);
-        let count = requests.count();
-
-        let pass = ReplayPass::new(&self.db, &replays.waiting[..count], database)?;
-        replays.waiting.drain(..count);
+        replays.waiting.drain(..requests.len());
         replays.put_pass(pass);
         Ok(true)
     }
 
-    /// Whether `link` has no queued or unacknowledged batch from `first` to `last`.
-    pub(crate) fn has_delivered(
-        &self,
-        link: LinkRowId,
-        first: BatchRowId,
-        last: BatchRowId,
-    ) -> Result<bool, SpoolError> {
-        for state in [Queued, Unacknowledged] {
-            if deliveries::first_batch_in_state(&self.db, link, state, &(first..=last))?.is_some() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+    /// Whether `link` has delayed metrics, which go before a replay.
+    fn has_delayed_batches(&self, link: LinkIndex, now: WallTime) -> bool {
+        let link = &self.links[link];
+        let unacknowledged_since = self.in_memory.ack_tracker.oldest_confirmation(link.id);
+        link.leases.has_unsent(Lane::Backlog)
+            || unacknowledged_since.is_some_and(|time| now.since(time) > MAX_ACK_DELAY)
     }
 }

@@ -107,6 +107,9 @@ pub struct SpoolLinkReport {
     pub backlog: BatchTotals,
     /// The held lines that a replay has yet to send. `None` if all replays have finished.
     pub replay_lines: Option<u64>,
+    /// Whether it may have to send values again that late data has overwritten. Every replay ends with that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_correcting: bool,
     /// The lines in `backlog` that a replay has already copied.
     pub queued_replay_lines: i64,
     /// The lines in `unacknowledged` that are copies of a replay.
@@ -273,9 +276,12 @@ impl SpoolReport {
         self.links.iter().map(SpoolLinkReport::unacknowledged_lines).sum()
     }
 
-    /// Whether all accepted metrics have left, and all acknowledgements and replays are complete.
+    /// Whether all accepted metrics have left, and all acknowledgements, replays and corrections are complete.
     pub fn is_delivered(&self) -> bool {
-        let is_replaying = self.links.iter().any(|link| link.replay_lines.is_some());
+        let is_replaying = self
+            .links
+            .iter()
+            .any(|link| link.replay_lines.is_some() || link.is_correcting);
         self.unsent_lines() == 0
             && self.unacknowledged_lines() == 0
             && self.open_bucket_points <= 0
@@ -541,6 +547,7 @@ pub(super) fn read_link_reports(
             oldest_ms: batches::read_first_accept_time(db, oldest_batch)?,
             delivered: accounts.get(TallyAccount::Delivered),
             confirmed_ms: confirmed_at,
+            is_correcting: replays.unsettled_since(link).is_some(),
             set_aside: accounts.get(TallyAccount::Aside),
             held: accounts.get(TallyAccount::Held),
             unacknowledged: accounts.get(TallyAccount::Unacknowledged),

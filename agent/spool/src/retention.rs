@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::ledger::{AckWaitOutcome, EndToEndAckDecision, LinkCondition, ReaderAckReport, UnackedLedger};
-use crate::ids::{BatchRowId, LinkRowId};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::replay::late_data::Delay;
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{evicted, links, losses, runs};
 use crate::{DeletedUnackedMetrics, Spool, SpoolError, SpoolLink};
@@ -232,6 +233,12 @@ impl Spool {
             tracker
                 .pending_decisions
                 .extend(decisions.into_iter().map(|decision| (id, decision)));
+        }
+
+        for link in LinkIndex::all(self.links.len()) {
+            if let Some(ledger) = self.in_memory.ack_tracker.ledgers.get(&self.links[link].id) {
+                self.request_correction(link, ledger.late_batches(Instant::now()), Delay::SlowReader)?;
+            }
         }
 
         self.log_resends_and_evictions()?;

@@ -1,6 +1,5 @@
 //! Opens the spool file at startup. The first transaction stores the new epoch and the topology's links.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use forwarder::{Epoch, WallTime};
@@ -11,13 +10,11 @@ use crate::file::reserve::DiskReserve;
 use crate::file::{SpoolDirectory, batch_id_upper_bound};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::LinkLeases;
-use crate::leases::newest_values::OvertakingValues;
 use crate::maintenance::aside::SetAsideRetrySchedule;
 use crate::maintenance::compaction::Compactor;
 use crate::salvage::SalvageJob;
 use crate::space::budget::SpaceBudget;
 use crate::space::limits::SpoolLimits;
-use crate::tables::backlog_sample::{self, BacklogEnd};
 use crate::tables::bodies::BatchBodyReadersByLane;
 use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::link_rows::LinkRowAssignments;
@@ -103,7 +100,7 @@ impl InitializedDatabase {
         let mut links = Vec::new();
         for (index, (id, link_config)) in LinkIndex::enumerate(link_rows.ids().into_iter().zip(&config.links))
         {
-            let link = load_link(&tx, &config.dir, id, link_config, last_id)?;
+            let link = load_link(&tx, id, link_config, last_id)?;
             link.leases.set_index(index);
             links.push(link);
         }
@@ -132,7 +129,6 @@ impl InitializedDatabase {
 /// Creates the leases and the retry schedule of link `id`. `last_batch` is the highest batch id in the spool.
 fn load_link(
     db: &Connection,
-    dir: &Path,
     id: LinkRowId,
     config: &SpoolLinkConfig,
     last_batch: BatchRowId,
@@ -147,14 +143,6 @@ fn load_link(
     // Everything that is already queued at startup is backlog.
     let lane_border = if config.fresh_first { Some(last_batch) } else { None };
     let leases = Arc::new(LinkLeases::new(&config.name, last_queued, lane_border));
-
-    // Producers reconnect at once, so the first tick would be too late. It reports a corrupt backlog.
-    if config.restores_newest_values {
-        let newest = backlog_sample::read(db, id, &(BatchRowId::MIN..=last_batch), BacklogEnd::Newest);
-        let mut values = OvertakingValues::load(dir, id);
-        values.extend_backlog(&newest.unwrap_or_default());
-        *leases.overtaking_values.lock() = values;
-    }
 
     Ok(SpoolLink { id, leases, retries })
 }

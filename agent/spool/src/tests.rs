@@ -21,6 +21,7 @@ mod aside;
 mod bit_corruption;
 mod change;
 mod compaction;
+mod correction;
 mod dead_letters;
 mod expiry;
 mod faults;

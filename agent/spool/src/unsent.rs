@@ -159,8 +159,8 @@ impl Spool {
             scan.rows_in_backoff.sort_by_key(|rows| *rows.start());
         }
 
-        if let Some(replay) = self.in_memory.replays.backlog(owner.id) {
-            let requested_at = TimeRange::from_instant(replay.requested_at);
+        if let Some(time) = self.in_memory.replays.unsettled_since(owner.id) {
+            let requested_at = TimeRange::from_instant(time);
             scan.accept_times.extend_origin_period(None, requested_at);
             scan.sendable_accept_times.extend_origin_period(None, requested_at);
 

@@ -327,7 +327,9 @@ async fn wait_for_drain(dir: &Path, mut status: NodeStatus, timeout: Option<Dura
         }
 
         let remaining = match unsent {
-            0 if unacknowledged == 0 && open_points == 0 => "a replay left to finish".to_owned(),
+            0 if unacknowledged == 0 && open_points == 0 => {
+                "a replay or a correction left to finish".to_owned()
+            }
             0 if unacknowledged == 0 => format!(
                 "{} waiting for the `every` and `wait` of an aggregate",
                 format_count(open_points, "point", "points")

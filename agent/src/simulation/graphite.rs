@@ -21,11 +21,16 @@ const NUMBER_IN_TIMESTAMP: Range<usize> = LINE_BYTES - 8..LINE_BYTES - 1;
 /// The name prefix of the results of aggregates.
 pub(super) const RESULT_PREFIX: &str = "sums.with.a.name.of.the.usual.length.sites.";
 
-const TOTAL_PREFIX: &str = "total.with.a.name.of.the.usual.length.by_day ";
+const TOTAL_PREFIX: &str = "total.with.a.name.of.the.usual.length.no_";
 
 /// A new `value` for a total whose timestamp never changes.
 pub(super) fn daily_total(value: usize) -> String {
-    format!("{TOTAL_PREFIX}{value:07} 1600000000\n")
+    total_line(0, value, 1_600_000_000)
+}
+
+/// A line of one of a thousand series whose values are recorded.
+pub(super) fn total_line(series: usize, value: usize, timestamp: i64) -> String {
+    format!("{TOTAL_PREFIX}{series:03} {value:07} {timestamp}\n")
 }
 
 /// A line with this number.
@@ -80,7 +85,7 @@ pub(super) struct GraphiteReadLedger {
     highest_by_shard: Vec<usize>,
     /// The distinct lines that start with [`RESULT_PREFIX`]. The other fields do not count them.
     pub(super) results: BTreeSet<String>,
-    /// Each [`daily_total`] that is not lost, with the time at which it was read. The other fields do not count them.
+    /// Each [`total_line`] that is not lost, with the time at which it was read. The other fields do not count them.
     totals: Vec<(Instant, String)>,
     /// If set, the lines that it drops count as lost.
     pub(super) bounded_cache: Option<BoundedCache>,
@@ -98,6 +103,10 @@ impl GraphiteReadLedger {
 
     pub(super) fn last_total(&self) -> Option<String> {
         self.totals.last().map(|(_, line)| line.clone())
+    }
+
+    pub(super) fn total_lines(&self) -> Vec<String> {
+        self.totals.iter().map(|(_, line)| line.clone()).collect()
     }
 
     pub(super) fn contains_line(&self, number: usize) -> bool {

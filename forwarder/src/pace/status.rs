@@ -61,7 +61,7 @@ impl CatchUpPacer {
         let now = Instant::now();
 
         let is_delaying_fresh_metrics = is_recent(state.fresh_paused_at, now);
-        let has_paused = state.has_paused(now);
+        let has_paused = state.has_paused(now) || is_recent(state.next_replay_step_at, now);
         let floor = round_to_u32(state.settings.floor).into();
 
         // The budget delays single messages even while the pace is the lower limit.
@@ -103,7 +103,7 @@ impl PacerState {
     fn catch_up_rate(&self, now: Instant) -> f64 {
         let extra_rate = self.limiter.limit().rate - self.usage.usual_rate;
         if is_recent(self.next_replay_step_at, now) {
-            extra_rate / (self.with_competitors(1.0) * self.tokens_per_replayed_line())
+            extra_rate.min(self.replay_rate(self.replay_cause))
         } else {
             extra_rate
         }

@@ -72,13 +72,13 @@ impl Link {
     }
 
     /// Returns the seconds that a replay of `lines` takes.
-    async fn replay(&mut self, mut lines: u64) -> u64 {
+    async fn replay(&mut self, mut lines: u64, cause: ReplayCause) -> u64 {
         let started_at = Instant::now();
         while lines > 0 {
             if self.backlog_lines == 0 && self.pacer.may_replay() {
                 self.backlog_lines = lines.min(1000);
                 lines -= self.backlog_lines;
-                self.pacer.charge_replay(self.backlog_lines);
+                self.pacer.charge_replay(self.backlog_lines, cause);
             }
             self.step().await;
         }
@@ -130,10 +130,19 @@ async fn a_backlog_moves_although_the_fresh_metrics_exceed_the_pace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replay_gets_half_of_the_usual_rate_or_the_floor() {
+async fn a_replay_gets_half_of_the_usual_rate_or_the_floor_and_a_precaution_less() {
     for policy in [CatchUpPolicy::Default, CatchUpPolicy::ReplaysOnly] {
         for (rate, expected_seconds) in [(5000, 240), (100, 600)] {
-            assert_about(Link::new(policy, rate).await.replay(600_000).await, expected_seconds);
+            assert_about(
+                Link::new(policy, rate).await.replay(600_000, ReplayCause::Loss).await,
+                expected_seconds,
+            );
+
+            let seconds = Link::new(policy, rate)
+                .await
+                .replay(600_000, ReplayCause::Precaution)
+                .await;
+            assert_about(seconds, expected_seconds * 5 / 2);
         }
     }
 }

@@ -3,6 +3,7 @@
 
 mod carbon;
 mod catch_up;
+mod corrections;
 mod defaults;
 mod queues;
 mod recipes;

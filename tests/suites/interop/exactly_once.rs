@@ -1,7 +1,7 @@
 //! Between agents, nothing is lost or duplicated (I9, I10, I23). Each round kills the sender, the receiver or the link
 //! at a random moment, while the receiver's own upstream is down. The test checks the receiver's spool by sequence
 //! number and by line. It then restores the upstream, and checks the metrics that arrive through a broker and a
-//! consumer.
+//! consumer. Each series has one point, so no correction follows a backlog.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -20,7 +20,6 @@ use tests::wait::{ok_if, poll_until};
 use tests::{seeded_rng, short_or_full};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-const SERIES_COUNT: usize = 1_000;
 const POINT_COUNT: usize = 100_000;
 /// The points go to the receiver, and all other metrics wait.
 const SENDER_FORWARD_SETTING: &str =
@@ -58,7 +57,7 @@ fn forwarded_lines_arrive_exactly_once() {
 fn run_failure_rounds(transfer: TransferMode, broker: BrokerKind, required_rounds: usize) {
     let mut rng = seeded_rng();
     let mut mesh = AgentPipeline::new(transfer, broker);
-    let sizes = mesh.run_baseline_round(&TestPoints::new("once.undisturbed", SERIES_COUNT, POINT_COUNT));
+    let sizes = mesh.run_baseline_round(&TestPoints::new("once.undisturbed", POINT_COUNT, POINT_COUNT));
 
     let mut round = 0;
     let mut disturbed_rounds = 0;
@@ -72,7 +71,7 @@ fn run_failure_rounds(transfer: TransferMode, broker: BrokerKind, required_round
             [FailingComponent::Sender, FailingComponent::Receiver, FailingComponent::Link][rng.usize(..3)];
         let (direction, size) = sizes[rng.usize(..2)];
         let byte_offset = rng.u64(..size);
-        let points = TestPoints::new(&format!("once.r{round}"), SERIES_COUNT, POINT_COUNT);
+        let points = TestPoints::new(&format!("once.r{round}"), POINT_COUNT, POINT_COUNT);
 
         let was_in_time = mesh.run_failure_round(&points, failing, direction, byte_offset);
         println!(

@@ -173,7 +173,8 @@ fn an_agent_accepts_replayed_batches_again_and_no_other_misses_any() {
         .write();
     let [us, hub, archive] = names.map(|name| deployment.start_agent(name, &topology));
 
-    let points = TestPoints::new("again", 100, 5_000);
+    // Each series has one line, so no correction follows the replays.
+    let points = TestPoints::new("again", 5_000, 5_000);
     send_plaintext(deployment.node("us").graphite_address(), &points, points.all()).unwrap();
     wait_for_link_counter(&us, "hub", "held", 5_000);
     wait_for_link_counter(&us, "archive", "delivered", 5_000);
@@ -193,7 +194,8 @@ fn an_agent_accepts_replayed_batches_again_and_no_other_misses_any() {
     let (_, again) = replay(&["--again", "--dry-run"]);
     assert!(again.starts_with("5,000 metrics in "), "{again}");
 
-    let filter_args = ["--link", "hub", "--match", "again.host0007.*", "--again"];
+    let filter_args =
+        ["--link", "hub", "--match", "again.{host000*,host001*,host002*,host003*,host004*}.*", "--again"];
     let (_, output) = replay(&filter_args);
     assert!(output.ends_with("done: 50 metrics\n"), "{output}");
     wait_for_link_counter(&hub, SUBSCRIBER_LINK, "backlog", 10_050);

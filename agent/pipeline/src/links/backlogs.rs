@@ -2,7 +2,7 @@
 //! per queue for subscribers.
 
 use forwarder::DatabaseTag;
-use spool::{SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
+use spool::{LateDataPolicy, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
     Agent, BacklogId, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
     RosterDatabase,
@@ -191,11 +191,15 @@ fn link_backlog_config(
 
     let awaits_acks = mesh.end_to_end_backlogs.contains_key(&name);
     let negotiates_encoding = awaits_acks && !link.is_encoding_explicit;
-    let tolerates_duplicates = match database {
-        Some(database) => database
-            .graphite()
-            .is_some_and(|graphite| graphite.replay_window.is_some()),
-        None => !mesh.feeds_aggregator,
+    let replay_window = database.and_then(|database| database.graphite()?.replay_window);
+    let late_data = match database {
+        Some(_) if replay_window.is_none() => LateDataPolicy::Ignore,
+        None if mesh.feeds_aggregator => LateDataPolicy::Ignore,
+        Some(_) => late_data_policy(mesh, link.pacing.fresh_first, true),
+        None => {
+            let has_readers = link.upstream.is_broker() && mesh.watermarked_backlogs.contains(&name);
+            late_data_policy(mesh, link.pacing.fresh_first || link.leads_only_to_graphite, has_readers)
+        }
     };
 
     SpoolLinkConfig {
@@ -214,7 +218,8 @@ fn link_backlog_config(
         is_uncompressed: database.is_none() && link.encoding == LinkEncoding::Plain && !negotiates_encoding,
         leads_only_to_graphite: link.leads_only_to_graphite
             || database.and_then(DatabaseUpstream::graphite).is_some(),
-        restores_newest_values: link.pacing.fresh_first && tolerates_duplicates,
+        late_data,
+        replay_window,
         max_age: link.max_age,
         hold: link.hold,
         broker_queue,
@@ -233,8 +238,28 @@ fn subscriber_backlog_config(mesh: &NodeMeshContext, queue_index: usize) -> Spoo
         downstream_nodes: reader_names.join(","),
         max_size_bytes: drop_oldest_limit_bytes(queue),
         fresh_first,
-        restores_newest_values: fresh_first && !mesh.feeds_aggregator,
+        late_data: if mesh.feeds_aggregator {
+            LateDataPolicy::Ignore
+        } else {
+            late_data_policy(mesh, fresh_first, readers.len() > 1)
+        },
         ..SpoolLinkConfig::default()
+    }
+}
+
+/// The policy of a backlog whose receivers tolerate duplicates.
+fn late_data_policy(
+    mesh: &NodeMeshContext,
+    may_overtake: bool,
+    next_hop_may_reorder: bool,
+) -> LateDataPolicy {
+    // A competing reader has only some of the values of a series, so its correction would undo that of the site.
+    if !may_overtake || mesh.has_competitors {
+        LateDataPolicy::CorrectReplays
+    } else if next_hop_may_reorder {
+        LateDataPolicy::Correct
+    } else {
+        LateDataPolicy::CorrectIfOvertaken
     }
 }
 

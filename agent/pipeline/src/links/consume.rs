@@ -21,8 +21,8 @@ use forwarder::{
 use futures_util::FutureExt as _;
 use line::InputKind;
 use spool::{
-    LinkIndex, LinkSet, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig, SpoolReadError,
-    SpoolSource,
+    LateDataPolicy, LinkIndex, LinkSet, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig,
+    SpoolReadError, SpoolSource,
 };
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase, private_queue_name};
@@ -385,11 +385,20 @@ pub fn consumer_spool_config(consumer: &Consumer, dir: PathBuf) -> SpoolConfig {
         link_sets[0].links.push(LinkIndex::FIRST);
     }
     if consumer.hold.is_some() {
+        let replay_window = consumer
+            .database
+            .graphite()
+            .and_then(|graphite| graphite.replay_window);
         link_sets.push(LinkSet { queue: 0, links: vec![LinkIndex(links.len())] });
         links.push(SpoolLinkConfig {
             name: OWN_COPIES_BACKLOG.to_owned(),
             fresh_first: true,
             leads_only_to_graphite: consumer.database.graphite().is_some(),
+            late_data: if replay_window.is_some() {
+                LateDataPolicy::CorrectReplays
+            } else {
+                LateDataPolicy::Ignore
+            },
             hold: consumer.hold,
             ..SpoolLinkConfig::default()
         });

@@ -41,7 +41,7 @@ impl BacklogToRingMove {
 
         // Count the replicas of an arbitrary name.
         let replicas = place.ring.shards_for_name(b"any").count_ones().max(1).into();
-        let sequence = ReplaySeqAllocator::with_random_epoch(db).map_err(SpoolError::from)?;
+        let sequence = ReplaySeqAllocator::for_database(db, None).map_err(SpoolError::from)?;
         Ok(Self { shards, replicas, sequence })
     }
 }

@@ -246,7 +246,6 @@ impl SpoolThread {
         self.collect_acks();
         self.commit_group()?;
         self.write_pending_losses()?;
-        self.spool.save_overtaking_values();
 
         // If there is no space to recreate the file, this logs an error.
         self.spool.recreate_file_if_deleted(self.clock.now())
@@ -404,6 +403,8 @@ impl SpoolThread {
         if has_batches && !self.spool.is_disk_full() {
             self.spool.preallocate_growth()?;
         }
+
+        self.spool.note_backlog_in_flight()?;
 
         let now = self.clock.now();
         let has_recent_acks = self.acked_at.is_some_and(|time| time.elapsed() < RECENT_ACK_WINDOW);

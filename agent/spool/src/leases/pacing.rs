@@ -8,14 +8,17 @@ use forwarder::{Lane, WallTime};
 
 use super::LinkLeases;
 use crate::ids::{BatchRowId, LinkIndex};
-use crate::tables::backlog_sample::{self, BacklogEnd, SampledBatch};
+use crate::tables::backlog_sample::{self, SampledBatch};
 use crate::{Spool, SpoolError, SpoolLink};
 
 /// whisper writes an older point straight into a coarser archive, if its finest archive has the usual length of a day.
-/// The margin is for the time that the point waits in carbon's cache.
-const MAX_AGE_FOR_FINEST_ARCHIVE: Duration = Duration::from_secs(24 * 3600 - 5 * 60);
-/// A backlog skips ahead to this age. The difference keeps a slight delay from causing another skip.
-const AGE_AFTER_SKIP: Duration = Duration::from_secs(24 * 3600 - 15 * 60);
+const FINEST_ARCHIVE: Duration = Duration::from_secs(24 * 3600);
+/// The time that a point needs for the rest of its way, including carbon's cache.
+const DELIVERY_MARGIN: Duration = Duration::from_secs(15 * 60);
+/// The batches within that margin are still worth sending if the link can send them and its fresh lines in this time.
+const MAX_TIME_FOR_MARGIN: Duration = Duration::from_secs(150);
+/// The number of batches from which the time span of a backlog is estimated.
+const SAMPLED_BATCHES: i64 = 64;
 
 impl Spool {
     /// Measures the backlog lane of `link`, which has `lines` queued.
@@ -25,19 +28,16 @@ impl Spool {
             return Ok(BacklogState::default());
         }
 
-        let rows = BatchRowId::MIN..=leases.table.lock().border;
-        let oldest = backlog_sample::read(&self.db, *id, &rows, BacklogEnd::Oldest)?;
-        let mut newest = backlog_sample::read(&self.db, *id, &rows, BacklogEnd::Newest)?;
-
         // Batches that were sent as fresh stay queued until their receipts arrive.
-        newest.retain(|batch| !leases.is_in_flight(batch.id));
+        let border = leases.table.lock().border;
+        let newest = backlog_sample::newest_batches(&self.db, *id, border)?;
+        let last = newest.into_iter().find(|&batch| !leases.is_in_flight(batch));
 
-        if self.config.links[link].restores_newest_values {
-            leases.overtaking_values.lock().extend_backlog(&newest);
-        }
+        let rows = BatchRowId::MIN..=last.unwrap_or(BatchRowId::NONE);
+        let samples = backlog_sample::read_evenly_spaced(&self.db, *id, rows, SAMPLED_BATCHES)?;
         Ok(BacklogState {
             lines,
-            accepted_within: longest_acceptance_period(&oldest, &newest),
+            accepted_within: estimate_time_span(&samples),
             ..BacklogState::default()
         })
     }
@@ -50,19 +50,12 @@ impl Spool {
                 .table
                 .lock()
                 .return_to_postponed_rows(link.leases.last_committed());
-            if !config.fresh_first || !link.leases.has_unsent(Lane::Backlog) {
-                continue;
+            if config.fresh_first
+                && link.leases.has_unsent(Lane::Backlog)
+                && let Some(row) = self.find_row_to_skip_to(link, config.max_age, now)?
+            {
+                link.leases.postpone_backlog_before(row);
             }
-
-            let Some(row) = self.find_row_to_skip_to(link, config.max_age, now)? else {
-                continue;
-            };
-            if config.restores_newest_values {
-                let postponed_rows = BatchRowId::MIN..=row.previous();
-                let newest = backlog_sample::read(&self.db, link.id, &postponed_rows, BacklogEnd::Newest)?;
-                link.leases.overtaking_values.lock().extend_postponed_part(&newest);
-            }
-            link.leases.postpone_backlog_before(row);
         }
         Ok(())
     }
@@ -74,35 +67,49 @@ impl Spool {
         now: WallTime,
     ) -> Result<Option<BatchRowId>, SpoolError> {
         let rows = link.leases.unsent_backlog_rows();
-        let Some((_, accepted_at)) = backlog_sample::first_accept_time(&self.db, link.id, &rows)? else {
+        let Some(next) = backlog_sample::first_batch(&self.db, link.id, &rows)? else {
             return Ok(None);
         };
 
         // The rest of the backlog takes about a day, in which the older part must not expire.
-        let age = now.since(accepted_at);
-        if age <= MAX_AGE_FOR_FINEST_ARCHIVE
-            || max_age.is_some_and(|max_age| max_age < age + 2 * AGE_AFTER_SKIP)
-        {
+        let age = now.since(next.accepted_at);
+        let safe_age = FINEST_ARCHIVE - DELIVERY_MARGIN;
+        if age <= safe_age || max_age.is_some_and(|max_age| max_age < age + 2 * FINEST_ARCHIVE) {
             return Ok(None);
         }
 
+        let first_within =
+            |age| backlog_sample::first_accepted_since(&self.db, link.id, rows.clone(), now - age);
+        let Some(first_of_day) = first_within(FINEST_ARCHIVE)? else {
+            return Ok(None);
+        };
+        let mut row = first_of_day;
+        if let Some(first_safe) = first_within(safe_age)? {
+            let margin_lines = backlog_sample::count_lines(&self.db, link.id, first_of_day..first_safe)?;
+            if margin_lines > link.leases.pacer.lock().max_lines_within(MAX_TIME_FOR_MARGIN) {
+                row = first_safe;
+            }
+        }
+
         // Batches that were sent as fresh stay queued until their receipts arrive.
-        let row = backlog_sample::first_accepted_since(&self.db, link.id, rows, now - AGE_AFTER_SKIP)?;
-        Ok(row.filter(|&row| !link.leases.is_in_flight(row)))
+        Ok(Some(row).filter(|&row| row > next.id && !link.leases.is_in_flight(row)))
     }
 }
 
-/// Each site has its own clock, so only the times of one site are compared.
-fn longest_acceptance_period(oldest: &[SampledBatch], newest: &[SampledBatch]) -> Option<Duration> {
-    let mut periods = Vec::new();
-    for last in newest {
-        if let Some(first) = oldest.iter().find(|first| first.hops == last.hops)
-            && first.accepted_at.first <= last.accepted_at.last
-        {
-            periods.push(last.accepted_at.last.since(first.accepted_at.first));
+/// The time from the first to the last of the `samples`. Each site has its own clock, so only the times of one site are
+/// compared. A clock that steps back makes the result longer, never much shorter.
+fn estimate_time_span(samples: &[SampledBatch]) -> Option<Duration> {
+    let mut seconds = 0.0;
+    let mut rows = 0;
+    for (index, sample) in samples.iter().enumerate() {
+        if let Some(earlier) = samples[..index].iter().rfind(|earlier| earlier.hops == sample.hops) {
+            seconds += sample.accepted_at.0.abs_diff(earlier.accepted_at.0) as f64 / 1000.0;
+            rows += sample.id.abs_diff(earlier.id);
         }
     }
-    periods.into_iter().max()
+
+    let all_rows = samples.last()?.id.abs_diff(samples.first()?.id);
+    Duration::try_from_secs_f64(seconds * all_rows as f64 / rows as f64).ok()
 }
 
 impl LinkLeases {

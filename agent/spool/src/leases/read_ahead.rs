@@ -73,7 +73,6 @@ impl LinkLeases {
 
     /// Hands out the oldest batch that is ready for the source of `lane`. From now on the batch is in flight.
     pub(crate) fn take_ready(&self, lane: Lane) -> Option<ReadyBatch> {
-        let mut overtaking_values = self.overtaking_values.lock();
         let mut table = self.table.lock();
 
         let carries_backlog = self.is_backlog_lane_disconnected() && table.ready[lane].is_empty();
@@ -105,13 +104,19 @@ impl LinkLeases {
             .overtaking
             .on_sent(rows.last, lane == Lane::Fresh, Instant::now());
         table.in_flight.insert(first, rows);
+
+        let last_sent = &mut table.last_sent[if traffic == Traffic::Fresh {
+            Lane::Fresh
+        } else {
+            Lane::Backlog
+        }];
+        *last_sent = rows.last.max(*last_sent);
         if table.return_to_postponed_rows(self.last_committed()) {
             self.wake_sources();
         }
         drop(table);
 
         tracing::debug!(%first, last = %rows.last, link = self.name, ?lane, "batches leased");
-        overtaking_values.on_sent(first, &batch);
         Some(ReadyBatch::Taken(lease_key(first), batch, traffic))
     }
 

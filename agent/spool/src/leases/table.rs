@@ -59,6 +59,8 @@ pub(super) struct LeaseTable {
     pub(super) cursors: LanePair<BatchRowId>,
     /// The last row that is no longer fresh. A link in strict order paces the rows up to this one.
     pub(super) last_aged_row: BatchRowId,
+    /// The last row that was sent while it was fresh, and the last that was sent later.
+    pub(super) last_sent: LanePair<BatchRowId>,
     /// Whether the backlog cursor has skipped queued rows, which go last.
     pub(super) has_postponed_rows: bool,
     /// Rows after the border that belong to the backlog anyway and have not been leased yet. Maps the first row of each

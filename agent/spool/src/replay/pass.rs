@@ -1,37 +1,36 @@
-//! One pass over the batches of a link. It repeats three phases until it has caught up with the newest batch: read a
-//! slice, add its copies to the backlog at the pace of the link, and wait for their delivery.
+//! One pass over the batches of a link. It sends the batches that its requests select, and ends with a [`Correction`].
+//!
+//! Both phases work in slices: read a slice, add its copies to the backlog at the pace of the link, and wait for their
+//! delivery.
 
-mod reading;
-
-use std::collections::VecDeque;
-use std::ops::{Range, RangeInclusive};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forwarder::batch::count_metrics;
-use forwarder::{DatabaseTag, Lane, WallTime};
-use rusqlite::Connection;
+use forwarder::batch::name_and_timestamp;
+use forwarder::pace::{CatchUpPacer, ReplayCause};
+use forwarder::{DatabaseTag, WallTime, remote_write};
 use topology::model::NamePattern;
 
-use super::collisions::WrittenPoints;
+use super::copies::UnsentCopies;
+use super::correction::{Correction, CorrectionStep};
+use super::cursor::BatchCursor;
 use super::request::QueuedReplay;
-use super::slice::SliceBuilder;
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
-use crate::tables::held::{ReplayCopy, ReplayedBatch};
+use crate::tables::deliveries::{self, DeliveryToChange};
+use crate::tables::held::{self, ReplayCopy, ReplayedBatch};
 use crate::transaction::ReplaySeqAllocator;
-use crate::{Spool, SpoolError};
+use crate::{LateDataPolicy, Spool, SpoolError};
 
 /// A new backlog waits behind at most about this many copied lines.
 const MAX_LINES_PER_STEP: u64 = 16_000;
-/// A pass ends after it has caught up this often. A point that is still being updated then corrects itself.
-const MAX_CATCH_UPS: u32 = 16;
-/// A message that is unacknowledged for longer than this is waiting in a backlog at the broker or at a consumer.
-const MAX_ACK_DELAY: Duration = Duration::from_secs(20);
+/// The slices of all links together have at most about this much text. Each slice costs a round trip to the database.
+const MAX_SLICE_BYTES: u64 = 8 * 1024 * 1024;
+/// A slice in a small spool is at most this fraction of the limit.
+const SLICES_PER_SPOOL: u64 = 32;
 /// A pass gives up after this long without space, instead of holding back the watermark of a working link.
 const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(60);
-/// A pass that has caught up waits this much longer each time before it looks for later values.
-const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of one step.
 pub(super) enum PassStep {
@@ -45,113 +44,132 @@ pub(super) enum PassStep {
 
 /// The progress of one pass.
 pub(super) struct ReplayPass {
-    /// Each request, with its parsed pattern.
+    /// Each request, with its parsed pattern. They are all for the same database.
     requests: Vec<(QueuedReplay, Option<NamePattern>)>,
-    /// The number of the latest of these requests.
-    pub(super) last_request: u64,
     sequence: ReplaySeqAllocator,
-
-    /// The cursor: a batch, and a position in its lines.
-    pub(super) next_batch: BatchRowId,
-    next_byte: usize,
+    pub(super) cursor: BatchCursor,
     /// The selected lines after the cursor.
     unread_lines: u64,
-    /// The points whose lines after the cursor may have been overwritten.
-    written_points: WrittenPoints,
-    /// Batches after this one were accepted when all earlier slices were already delivered.
-    last_overwritable_batch: BatchRowId,
-    catch_ups: u32,
-
+    /// The first and the last of the batches that were delivered late, or that this pass has sent again.
+    late_batches: Option<(BatchRowId, BatchRowId)>,
+    /// Set once the selected batches are delivered, together with the first batch that may be one of its copies.
+    correction: Option<(Correction, BatchRowId)>,
     slice: SliceProgress,
-    /// The pass looks for no later values in this period. A clock that is set back ends it.
-    catch_up_delay: Range<WallTime>,
     waits_for_space_since: Option<WallTime>,
 }
 
 /// The progress of the current slice.
 #[derive(Default)]
 struct SliceProgress {
-    builder: SliceBuilder,
     /// The batches that its lines come from.
     originals: Vec<ReplayedBatch>,
-    /// The steps spent on decoding toward a batch. Other work shares the reader, and may undo that progress.
-    decode_steps: i64,
+    read_bytes: u64,
     /// Set once the slice is complete.
     read_at: Option<WallTime>,
-    /// Whether it extends to the newest batch.
-    has_caught_up: bool,
-    unsent_copies: VecDeque<ReplayCopy>,
-    unsent_lines: u64,
+    unsent_copies: UnsentCopies,
     sent_copies: Vec<BatchRowId>,
 }
 
 impl ReplayPass {
-    pub(super) fn new(
-        db: &Connection,
-        requests: &[QueuedReplay],
-        database: Option<DatabaseTag>,
-    ) -> Result<Self, SpoolError> {
-        let mut sequence = ReplaySeqAllocator::with_random_epoch(db)?;
-        if let Some(database) = database {
-            sequence.epoch = database.to_epoch(sequence.epoch);
-        }
-
-        let lines = requests.iter().map(|request| request.lines).sum();
+    /// Call this once the batches that `requests` refer to are delivered.
+    pub(super) fn new(spool: &Spool, link: LinkIndex, requests: &[QueuedReplay]) -> Result<Self, SpoolError> {
         // The patterns were validated when they were requested.
         let with_pattern =
             |request: &QueuedReplay| (request.clone(), request.selection.parse_pattern().unwrap_or_default());
+        let replays = requests.iter().filter(|request| !request.is_correction());
+        let first_batch = replays.map(|request| request.first_batch).min();
 
-        Ok(Self {
+        let mut pass = Self {
             requests: requests.iter().map(with_pattern).collect(),
-            last_request: requests
-                .iter()
-                .map(|request| request.number)
-                .max()
-                .unwrap_or_default(),
-            sequence,
-            next_batch: requests
-                .iter()
-                .map(|request| request.first_batch)
-                .min()
-                .unwrap_or_default(),
-            next_byte: 0,
-            unread_lines: lines,
-            written_points: WrittenPoints::default(),
-            last_overwritable_batch: BatchRowId::MAX,
-            catch_ups: 0,
+            sequence: ReplaySeqAllocator::for_database(&spool.db, requests[0].selection.database)?,
+            cursor: BatchCursor::new(spool.links[link].id, first_batch.unwrap_or(BatchRowId::MAX)),
+            unread_lines: requests.iter().map(|request| request.lines).sum(),
+            late_batches: None,
+            correction: None,
             slice: SliceProgress::default(),
-            catch_up_delay: Range::default(),
             waits_for_space_since: None,
-        })
+        };
+        for request in requests.iter().filter(|request| request.is_correction()) {
+            pass.add_late_batches(request.first_batch, request.last_batch);
+        }
+        Ok(pass)
+    }
+
+    fn add_late_batches(&mut self, first: BatchRowId, last: BatchRowId) {
+        let (earlier_first, earlier_last) = self.late_batches.unwrap_or((first, last));
+        self.late_batches = Some((first.min(earlier_first), last.max(earlier_last)));
     }
 
     pub(super) fn requests(&self) -> impl Iterator<Item = &QueuedReplay> {
         self.requests.iter().map(|(request, _)| request)
     }
 
-    /// Selects no further batches. The pass still sends the later values of the points that it has written.
+    fn replays(&self) -> impl Iterator<Item = &QueuedReplay> {
+        self.requests().filter(|request| !request.is_correction())
+    }
+
+    /// The number of the latest of its requests.
+    pub(super) fn last_request(&self) -> u64 {
+        self.requests()
+            .map(|request| request.number)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Selects no further batches. The pass still corrects what it has overwritten.
     pub(super) fn skip_remaining_batches(&mut self) {
-        for (request, _) in &mut self.requests {
-            request.last_batch = request.last_batch.min(self.next_batch.previous());
+        for (request, _) in self
+            .requests
+            .iter_mut()
+            .filter(|(request, _)| !request.is_correction())
+        {
+            request.last_batch = request.last_batch.min(self.cursor.next_batch.previous());
         }
         self.unread_lines = 0;
     }
 
+    /// The first selected batch that is not known to be delivered again.
     pub(super) fn first_needed_batch(&self) -> BatchRowId {
         self.slice
             .originals
             .first()
-            .map_or(self.next_batch, |original| original.batch)
+            .map_or(self.cursor.next_batch, |original| original.batch)
+    }
+
+    /// Set once the selected lines and their correction are delivered, although newer lines may need further rounds.
+    pub(super) fn settled_until(&self) -> Option<WallTime> {
+        self.correction.as_ref()?.0.settled_until
+    }
+
+    /// The time from which on values may be missing or overwritten.
+    pub(super) fn unsettled_since(&self) -> Option<WallTime> {
+        self.settled_until()
+            .or_else(|| self.requests().map(|request| request.requested_ms).min())
     }
 
     pub(super) fn unsent_lines(&self) -> u64 {
-        self.unread_lines + self.slice.unsent_lines
+        let later_slices = self
+            .correction
+            .iter()
+            .flat_map(|(correction, _)| &correction.unsent_slices);
+        self.unread_lines
+            + self.slice.unsent_copies.lines()
+            + later_slices.map(UnsentCopies::lines).sum::<u64>()
     }
 
-    /// The range of the copies that the current slice has added to the backlog.
-    pub(super) fn sent_copies(&self) -> Option<RangeInclusive<BatchRowId>> {
-        let copies = &self.slice.sent_copies;
-        Some(*copies.first()?..=*copies.last()?)
+    /// The copies that the current slice has added to the backlog, in ascending order.
+    pub(super) fn sent_copies(&self) -> &[BatchRowId] {
+        &self.slice.sent_copies
+    }
+
+    fn cause(&self) -> ReplayCause {
+        let is_precaution =
+            self.correction.is_none() && self.replays().all(|request| request.selection.is_precaution);
+        if is_precaution {
+            ReplayCause::Precaution
+        } else {
+            ReplayCause::Loss
+        }
     }
 
     /// Runs one short step. After an error, the step can be repeated.
@@ -161,18 +179,110 @@ impl ReplayPass {
         link: LinkIndex,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        if self.catch_up_delay.contains(&now) || has_backlog(spool, link, now) {
+        if spool.has_delayed_batches(link, now) {
             self.waits_for_space_since = None;
             return Ok(PassStep::Blocked);
         }
 
+        let pacer = spool.links[link].leases.pacer.lock().clone();
+        let max_lines = pacer.replay_lines_per_step(self.cause()).min(MAX_LINES_PER_STEP);
         match self.slice.read_at {
-            None => {
-                self.read_batches(spool, link, now)?;
-                Ok(PassStep::Advanced)
+            None if self.correction.is_some() => self.advance_correction(spool, link, max_lines, now),
+            None if self.has_unread_batches() => self.read_batches(spool, link, max_lines, now),
+            None => self.start_correction(spool, link, now),
+            Some(_) if self.slice.unsent_copies.batches.is_empty() => {
+                self.end_slice_if_delivered(spool, link, now)
             }
-            Some(_) if !self.slice.unsent_copies.is_empty() => self.send_copies(spool, link, now),
-            Some(read_at) => self.end_slice_if_delivered(spool, link, read_at, now),
+            Some(_) => self.send_copies(spool, link, &pacer, max_lines, now),
+        }
+    }
+
+    fn has_unread_batches(&self) -> bool {
+        let is_unread = self
+            .replays()
+            .any(|request| self.cursor.next_batch <= request.last_batch);
+        is_unread || !self.slice.originals.is_empty()
+    }
+
+    /// Adds a few batches to the slice, and completes it if it is full or has the last selected batch.
+    fn read_batches(
+        &mut self,
+        spool: &mut Spool,
+        link: LinkIndex,
+        max_lines: u64,
+        now: WallTime,
+    ) -> Result<PassStep, SpoolError> {
+        let limit = spool
+            .limit_bytes()
+            .min(spool.max_link_bytes(link).unwrap_or(u64::MAX));
+        let replaying_links = spool.in_memory.replays.unfinished_links().len().max(1);
+        let max_bytes = MAX_SLICE_BYTES.min(limit / SLICES_PER_SPOOL) / replaying_links as u64;
+
+        let mut cursor = self.cursor;
+        let is_selected =
+            |delivery: &DeliveryToChange| self.requests().any(|request| request.includes(delivery));
+        for (delivery, batch) in
+            cursor.read(spool, max_bytes.saturating_sub(self.slice.read_bytes), is_selected)?
+        {
+            match batch.and_then(ReplayCopy::from_batch) {
+                Some(copy) => self.add_selected_lines(&delivery, &copy, max_lines),
+                None => {
+                    spool.transact(|transaction| transaction.drop_corrupt_replay_batch(&delivery, now))?
+                }
+            }
+            self.cursor.next_batch = delivery.batch.next();
+        }
+        self.cursor = cursor;
+
+        let is_last = self.replays().all(|request| request.last_batch < cursor.next_batch);
+        if is_last {
+            self.unread_lines = 0;
+        }
+        if is_last || self.slice.read_bytes > max_bytes {
+            self.slice.read_at = Some(now);
+
+            // Prometheus needs all series to advance together.
+            if spool.config.links[link].fresh_first {
+                self.slice.unsent_copies = self.slice.unsent_copies.grouped_by_series(max_lines);
+            }
+        }
+        Ok(PassStep::Advanced)
+    }
+
+    fn add_selected_lines(&mut self, delivery: &DeliveryToChange, batch: &ReplayCopy, max_lines: u64) {
+        let mut original = ReplayedBatch { batch: delivery.batch, ..ReplayedBatch::default() };
+        for (request, pattern) in self.requests.iter().filter(|(request, _)| request.includes(delivery)) {
+            match pattern {
+                Some(pattern) => original.patterns.push(pattern.clone()),
+                None => {
+                    original.is_whole = true;
+                    original.is_by_command |= request.selection.lost_ms.is_none();
+                }
+            }
+        }
+
+        let copies = &mut self.slice.unsent_copies;
+        let lines_before = copies.lines();
+        let is_selected =
+            |name: &[u8]| original.is_whole || original.patterns.iter().any(|pattern| pattern.matches(name));
+        if !remote_write::is_remote_write_chunk(&batch.content) {
+            let lines = batch.content.split_inclusive(|&byte| byte == b'\n');
+            for line in lines.filter(|line| is_selected(name_and_timestamp(line).0)) {
+                copies.push(&batch.hops, line, max_lines);
+            }
+        } else if original.is_whole {
+            copies.push(&batch.hops, &batch.content, max_lines);
+        } else {
+            let chunk = remote_write::select_entries_by_name(&batch.content, is_selected).unwrap_or_default();
+            copies.push(&batch.hops, &chunk, max_lines);
+        }
+
+        let new_lines = copies.lines() - lines_before;
+        if new_lines > 0 {
+            self.unread_lines = self.unread_lines.saturating_sub(new_lines);
+            self.slice.read_bytes += delivery.raw_bytes;
+            self.slice.originals.push(original);
+            self.add_late_batches(delivery.batch, delivery.batch);
         }
     }
 
@@ -181,21 +291,27 @@ impl ReplayPass {
         &mut self,
         spool: &mut Spool,
         link: LinkIndex,
+        pacer: &CatchUpPacer,
+        max_lines: u64,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        let pacer = spool.links[link].leases.pacer.lock().clone();
         if !pacer.may_replay() {
             self.waits_for_space_since = None;
             return Ok(PassStep::Blocked);
         }
 
-        match spool.make_space(SpoolWritePurpose::Replay, now)? {
+        // Giving up a correction would leave wrong values, so it goes on in a full spool, at the pace of delivery.
+        let purpose = match self.correction {
+            Some(_) => SpoolWritePurpose::Transfer { is_drained: self.are_copies_delivered(spool, link)? },
+            None => SpoolWritePurpose::Replay,
+        };
+        match spool.make_space(purpose, now)? {
             SpaceGrant::Now => self.waits_for_space_since = None,
             SpaceGrant::Soon => return Ok(PassStep::Advanced),
             SpaceGrant::AfterDelivery => {
                 // A full disk could not record the unverified range.
                 let wait = now.since(*self.waits_for_space_since.get_or_insert(now));
-                if wait > MAX_WAIT_FOR_SPACE && !spool.is_disk_full() {
+                if wait > MAX_WAIT_FOR_SPACE && self.correction.is_none() && !spool.is_disk_full() {
                     return Ok(PassStep::OutOfSpace);
                 }
                 return Ok(PassStep::Blocked);
@@ -206,14 +322,15 @@ impl ReplayPass {
         let mut sequence = self.sequence;
         let mut copy_ids = Vec::new();
         let mut step_lines = 0;
-        let max_step_lines = MAX_LINES_PER_STEP.min(pacer.max_backlog_batch_lines());
+        let mut free_bytes = spool.budget.limits.max_slice_bytes();
+        let (original, _) = self.late_batches.unwrap_or_default();
         spool.transact(|transaction| {
-            for copy in &self.slice.unsent_copies {
-                let original = self.first_needed_batch();
+            for (copy, lines) in &self.slice.unsent_copies.batches {
                 copy_ids.push(transaction.append_replay_copy(link, copy, original, &mut sequence, now)?);
 
-                step_lines += u64::from(count_metrics(&copy.content));
-                if step_lines >= max_step_lines {
+                step_lines += lines;
+                free_bytes = free_bytes.saturating_sub(copy.content.len() as u64);
+                if step_lines >= max_lines || free_bytes == 0 {
                     break;
                 }
             }
@@ -221,58 +338,106 @@ impl ReplayPass {
         })?;
 
         self.sequence = sequence;
-        self.slice.unsent_copies.drain(..copy_ids.len());
-        self.slice.unsent_lines -= step_lines;
-        pacer.charge_replay(step_lines);
+        self.slice.unsent_copies.batches.drain(..copy_ids.len());
         self.slice.sent_copies.extend(copy_ids);
+        pacer.charge_replay(step_lines, self.cause());
         Ok(PassStep::Advanced)
+    }
+
+    /// The range of the copies that the current slice has added to the backlog.
+    pub(super) fn sent_range(&self) -> Option<RangeInclusive<BatchRowId>> {
+        Some(*self.sent_copies().first()?..=*self.sent_copies().last()?)
+    }
+
+    fn are_copies_delivered(&self, spool: &Spool, link: LinkIndex) -> Result<bool, SpoolError> {
+        let Some(copies) = self.sent_range() else {
+            return Ok(true);
+        };
+        Ok(deliveries::first_in_transit(&spool.db, spool.links[link].id, &copies)?.is_none())
     }
 
     fn end_slice_if_delivered(
         &mut self,
         spool: &mut Spool,
         link: LinkIndex,
-        read_at: WallTime,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        let link_id = spool.links[link].id;
-        let SliceProgress { originals, sent_copies, .. } = &self.slice;
+        if !self.are_copies_delivered(spool, link)? {
+            return Ok(PassStep::Blocked);
+        }
 
-        if let (Some(&first), Some(&last)) = (sent_copies.first(), sent_copies.last()) {
-            if !spool.has_delivered(link_id, first, last)? {
-                return Ok(PassStep::Blocked);
-            }
-
+        let SliceProgress { originals, sent_copies, read_at, .. } = &self.slice;
+        if let Some((correction, _)) = &mut self.correction {
+            correction.on_delivered(spool, now);
+        } else if !sent_copies.is_empty() {
             // The other databases have not got these batches again, so no later request may skip them.
-            let is_for_one_database = self.requests().any(|request| request.selection.database.is_some());
-            let originals = if is_for_one_database { &[][..] } else { originals };
+            let originals = if self.database().is_some() { &[][..] } else { originals };
+            let link = spool.links[link].id;
+            let read_at = read_at.unwrap_or(now);
             spool.transact(|transaction| {
-                transaction.end_replay_slice(link_id, originals, sent_copies, read_at, now)
+                transaction.end_replay_slice(link, originals, sent_copies, read_at, now)
             })?;
-            self.last_overwritable_batch = spool.table_cache.next_id.previous();
         }
 
-        let slice = std::mem::take(&mut self.slice);
-        if !slice.has_caught_up {
-            return Ok(PassStep::Advanced);
-        }
-        if slice.sent_copies.is_empty() || self.catch_ups == MAX_CATCH_UPS {
-            return Ok(PassStep::Finished);
-        }
-
-        // New lines may have overtaken this slice. The wait grows, because a point needs no correction if its sender
-        // updates it in the meantime.
-        self.catch_up_delay = now..now + CATCH_UP_DELAY * self.catch_ups;
-        self.catch_ups += 1;
+        self.slice = SliceProgress::default();
         Ok(PassStep::Advanced)
     }
-}
 
-/// Whether `link` has delayed metrics, which go before a replay.
-fn has_backlog(spool: &Spool, link: LinkIndex, now: WallTime) -> bool {
-    let link = &spool.links[link];
-    let unacknowledged_since = spool.in_memory.ack_tracker.oldest_confirmation(link.id);
-    link.leases.has_unsent(Lane::Backlog)
-        || link.leases.overtaking_values.lock().has_overwritten_values()
-        || unacknowledged_since.is_some_and(|time| now.since(time) > MAX_ACK_DELAY)
+    fn database(&self) -> Option<DatabaseTag> {
+        self.requests().find_map(|request| request.selection.database)
+    }
+
+    fn start_correction(
+        &mut self,
+        spool: &Spool,
+        link: LinkIndex,
+        now: WallTime,
+    ) -> Result<PassStep, SpoolError> {
+        // Other databases store each timestamp, and may reject a line that they have.
+        let database = self.database().unwrap_or(DatabaseTag::ANY_GRAPHITE);
+        let is_wanted =
+            database.is_graphite() && spool.config.links[link].late_data != LateDataPolicy::Ignore;
+        let Some((first, last)) = self.late_batches.filter(|_| is_wanted) else {
+            return Ok(PassStep::Finished);
+        };
+        self.sequence = ReplaySeqAllocator::for_database(&spool.db, Some(database))?;
+
+        let patterns: Option<_> = self.requests.iter().map(|(_, pattern)| pattern.clone()).collect();
+        let correction = Correction::new(spool, link, first..=last, patterns.unwrap_or_default(), now);
+        self.correction = Some((correction, spool.table_cache.next_id));
+        Ok(PassStep::Advanced)
+    }
+
+    fn advance_correction(
+        &mut self,
+        spool: &mut Spool,
+        link: LinkIndex,
+        max_lines: u64,
+        now: WallTime,
+    ) -> Result<PassStep, SpoolError> {
+        let Some((correction, first_copy)) = &mut self.correction else {
+            return Ok(PassStep::Finished);
+        };
+        match correction.advance(spool, max_lines, now)? {
+            CorrectionStep::Advanced => Ok(PassStep::Advanced),
+            CorrectionStep::Waiting => Ok(PassStep::Blocked),
+            CorrectionStep::Send(unsent_copies) => {
+                tracing::info!(
+                    link = spool.config.links[link].name,
+                    metrics = unsent_copies.lines(),
+                    "sending values again that late data may have overwritten"
+                );
+                self.slice = SliceProgress {
+                    unsent_copies,
+                    read_at: Some(now),
+                    ..SliceProgress::default()
+                };
+                Ok(PassStep::Advanced)
+            }
+            CorrectionStep::Finished => {
+                held::mark_as_corrections(&spool.db, spool.links[link].id, *first_copy)?;
+                Ok(PassStep::Finished)
+            }
+        }
+    }
 }

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use forwarder::WallTime;
 use forwarder::durable_file::FileReplacement;
 
 use super::ReplayCounters;
+use super::late_data::Delay;
 use super::pass::ReplayPass;
 use super::request::{QueuedReplay, ReplaySelection};
 use crate::ids::{BatchRowId, LinkRowId};
@@ -21,6 +23,8 @@ const QUEUE_FILE: &str = "replays-1.json";
 
 /// A pass gives way once the later losses that are waiting for it add up to this many replay windows.
 const MAX_WAITING_WINDOWS: f64 = 3.0;
+/// While the readers stay slow, a correction stops growing after this long, so that it can start.
+const MAX_SLOW_PERIOD: Duration = Duration::from_secs(30);
 
 /// The replays of one spool.
 #[derive(Default)]
@@ -35,6 +39,8 @@ pub(super) struct LinkReplays {
     pub(super) pass: Option<ReplayPass>,
     /// The batches that the pass needs. They stay pinned while a step owns the pass and `pass` is `None`.
     pass_pin: Option<LinkReplayPin>,
+    /// Likewise, the first batch that its correction reads.
+    pass_start: Option<BatchRowId>,
     /// The requests for the next pass, oldest first.
     pub(super) waiting: Vec<QueuedReplay>,
     pub(super) counters: ReplayCounters,
@@ -56,7 +62,12 @@ pub(crate) struct ReplayBacklog {
 
 impl LinkReplays {
     pub(super) fn put_pass(&mut self, pass: ReplayPass) {
-        let pin = pass.requests().map(QueuedReplay::pin).reduce(merge_pins);
+        if pass.settled_until().is_some() {
+            self.counters.finished = self.counters.finished.max(pass.last_request());
+        }
+
+        self.pass_start = pass.requests().map(|request| request.first_batch).min();
+        let pin = pass.requests().filter_map(QueuedReplay::pin).reduce(merge_pins);
         self.pass_pin = pin.map(|pin| LinkReplayPin { first_batch: pass.first_needed_batch(), ..pin });
         self.pass = Some(pass);
     }
@@ -69,7 +80,7 @@ impl LinkReplays {
             && pass.requests().all(|request| request.selection.lost_ms.is_some())
         {
             pass.skip_remaining_batches();
-            self.counters.incomplete = self.counters.incomplete.max(pass.last_request);
+            self.counters.incomplete = self.counters.incomplete.max(pass.last_request());
         }
     }
 
@@ -77,10 +88,19 @@ impl LinkReplays {
         self.pass.iter().flat_map(ReplayPass::requests).chain(&self.waiting)
     }
 
+    /// The first batch that a correction will read.
+    fn first_late_batch(&self) -> Option<BatchRowId> {
+        self.waiting
+            .iter()
+            .map(|request| request.first_batch)
+            .chain(self.pass_start)
+            .min()
+    }
+
     fn pin(&self) -> Option<LinkReplayPin> {
         self.waiting
             .iter()
-            .map(QueuedReplay::pin)
+            .filter_map(QueuedReplay::pin)
             .chain(self.pass_pin)
             .reduce(merge_pins)
     }
@@ -119,7 +139,11 @@ impl ReplayQueue {
             replays.last_inherited_batch = last_batch;
             for request in &mut replays.waiting {
                 request.first_batch = request.first_batch.min(last_batch);
-                request.last_batch = request.last_batch.min(last_batch);
+
+                // The file does not follow the growth of a correction.
+                if request.is_correction() || request.last_batch > last_batch {
+                    request.last_batch = last_batch;
+                }
             }
         }
     }
@@ -158,11 +182,46 @@ impl ReplayQueue {
         Ok(())
     }
 
+    /// Adds `late_batches`, which were accepted from `accepted_at` on, to a waiting correction.
+    pub(super) fn push_correction(
+        &mut self,
+        link: LinkRowId,
+        late_batches: &RangeInclusive<BatchRowId>,
+        accepted_at: WallTime,
+        delay: Delay,
+    ) {
+        let can_grow = |request: &&mut QueuedReplay| {
+            request.is_correction()
+                && (delay == Delay::Backlog || accepted_at.since(request.requested_ms) < MAX_SLOW_PERIOD)
+        };
+
+        let waiting = &mut self.link_mut(link).waiting;
+        match waiting.iter_mut().rfind(can_grow) {
+            None => waiting.push(QueuedReplay::correction(late_batches, accepted_at)),
+            Some(request) => {
+                // The watermark follows a catch-up, and waits at its end.
+                if delay == Delay::Backlog {
+                    request.requested_ms = request.requested_ms.max(accepted_at);
+                }
+
+                request.last_batch = request.last_batch.max(*late_batches.end());
+                if request.first_batch <= *late_batches.start() {
+                    return;
+                }
+                request.first_batch = *late_batches.start();
+            }
+        }
+
+        // A full disk must not stop the delivery. The correction is then lost only if this process ends first.
+        drop(self.save());
+    }
+
     pub(super) fn finish_pass(&mut self, link: LinkRowId) {
         let replays = self.link_mut(link);
         replays.pass_pin = None;
+        replays.pass_start = None;
         if let Some(pass) = replays.pass.take() {
-            replays.counters.finished = pass.last_request;
+            replays.counters.finished = replays.counters.finished.max(pass.last_request());
         }
 
         // An outdated file only causes duplicates after a restart.
@@ -213,23 +272,47 @@ impl ReplayQueue {
     }
 
     pub(crate) fn unfinished_links(&self) -> Vec<LinkRowId> {
-        let unfinished = self.links.iter().filter(|(_, replays)| replays.pin().is_some());
+        let unfinished = self
+            .links
+            .iter()
+            .filter(|(_, replays)| replays.first_late_batch().is_some());
         unfinished.map(|(&link, _)| link).collect()
     }
 
-    /// `None` if `link` has no unfinished replay.
+    /// `None` if `link` has no unfinished replay. A correction counts as one while it has lines to send.
     pub(crate) fn backlog(&self, link: LinkRowId) -> Option<ReplayBacklog> {
         let replays = self.links.get(&link)?;
-        let requested_at = replays.requests().map(|request| request.requested_ms).min()?;
-
         let waiting_lines: u64 = replays.waiting.iter().map(|request| request.lines).sum();
         let lines = waiting_lines + replays.pass.as_ref().map_or(0, ReplayPass::unsent_lines);
-        Some(ReplayBacklog { lines, requested_at })
+
+        let has_replay = replays.requests().any(|request| !request.is_correction());
+        let requests = replays
+            .requests()
+            .filter(|request| !request.is_correction() || (!has_replay && lines > 0));
+        Some(ReplayBacklog {
+            lines,
+            requested_at: requests.map(|request| request.requested_ms).min()?,
+        })
     }
 
-    /// The range of batches that contains the undelivered copies of `link`.
+    /// The time from which on the values of `link` may be missing or overwritten. `None` if it has no unfinished request.
+    pub(crate) fn unsettled_since(&self, link: LinkRowId) -> Option<WallTime> {
+        let LinkReplays { waiting, pass, .. } = self.links.get(&link)?;
+        let waiting_since = waiting.iter().map(|request| request.requested_ms);
+        waiting_since
+            .chain(pass.as_ref().and_then(ReplayPass::unsettled_since))
+            .min()
+    }
+
+    /// The copies of `link` that may be undelivered, in ascending order.
+    pub(super) fn sent_copies(&self, link: LinkRowId) -> &[BatchRowId] {
+        let pass = self.links.get(&link).and_then(|replays| replays.pass.as_ref());
+        pass.map_or(&[], ReplayPass::sent_copies)
+    }
+
+    /// The range of batches that contains those copies.
     pub(crate) fn copies_in_flight(&self, link: LinkRowId) -> Option<RangeInclusive<BatchRowId>> {
-        self.links.get(&link)?.pass.as_ref()?.sent_copies()
+        self.links.get(&link)?.pass.as_ref()?.sent_range()
     }
 
     /// Whether a request is already about to send the lines that `selection` wants from `delivery`.
@@ -247,7 +330,7 @@ impl ReplayQueue {
         // After a loss, the copies that are already in flight may be gone too.
         let is_in_pass = replays.pass.as_ref().is_some_and(|pass| {
             let first_batch = if selection.lost_ms.is_some() {
-                pass.next_batch
+                pass.cursor.next_batch
             } else {
                 pass.first_needed_batch()
             };
@@ -257,11 +340,13 @@ impl ReplayQueue {
     }
 
     pub(super) fn pins(&self, is_enforced: bool) -> ReplayPins {
-        let links = self
-            .links
-            .iter()
-            .filter_map(|(&link, replays)| Some((link, replays.pin()?)));
-        ReplayPins { links: links.collect(), is_enforced }
+        let mut pins = ReplayPins { is_enforced, ..ReplayPins::default() };
+        for (&link, replays) in &self.links {
+            pins.links.extend(replays.pin().map(|pin| (link, pin)));
+            pins.first_late_batches
+                .extend(replays.first_late_batch().map(|batch| (link, batch)));
+        }
+        pins
     }
 
     fn save(&self) -> io::Result<()> {

@@ -39,9 +39,13 @@ pub struct ReplaySelection {
     /// The only database to which the readers of the link's queue write the copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<DatabaseTag>,
+    /// Whether nothing shows that the database has lost anything.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_precaution: bool,
 }
 
-/// A selection from one link, which has yet to be sent.
+/// A selection from one link, which has yet to be sent. If its time range is empty, it only asks for a correction, and
+/// `first_batch` to `last_batch` are the late batches.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct QueuedReplay {
     pub(crate) selection: ReplaySelection,
@@ -70,6 +74,7 @@ impl ReplaySelection {
             lost_ms: None,
             window: None,
             database: None,
+            is_precaution: false,
         }
     }
 
@@ -83,16 +88,18 @@ impl ReplaySelection {
     }
 
     pub(crate) fn includes(&self, delivery: &DeliveryToChange) -> bool {
-        // The original of a copy records the copy's delivery.
-        let is_confirmed_original =
-            matches!(delivery.state, Held | Unacknowledged) && delivery.copy_of.is_none();
+        // The original of a copy records the copy's delivery. Only Graphite can lose a correction.
+        let includes_corrections =
+            self.lost_ms.is_some() && self.database.is_none_or(DatabaseTag::is_graphite);
+        let is_original = delivery.copy_of.is_none() || (includes_corrections && delivery.is_correction());
+        let is_confirmed_original = matches!(delivery.state, Held | Unacknowledged) && is_original;
         let is_repetition = self.only_once && self.is_already_replayed(delivery);
         is_confirmed_original && self.overlaps(delivery.delivered_at) && !is_repetition
     }
 
     fn overlaps(&self, period: TimeRange) -> bool {
         let end = *self.confirmed_ms.end();
-        let overlaps = period.first <= end && period.last >= self.start();
+        let overlaps = !self.confirmed_ms.is_empty() && period.first <= end && period.last >= self.start();
         // A batch that was confirmed while the clock was ahead has a timestamp in the future. The confirmation really
         // happened in the past, so a range that extends to now includes it.
         overlaps || (self.until_now && period.first > end + CLOCK_AHEAD_THRESHOLD)
@@ -125,12 +132,32 @@ impl ReplaySelection {
 }
 
 impl QueuedReplay {
-    pub(super) fn pin(&self) -> LinkReplayPin {
-        LinkReplayPin {
+    /// A request to correct what `late_batches` have overwritten. The watermark waits at `accepted_at`.
+    pub(super) fn correction(late_batches: &RangeInclusive<BatchRowId>, accepted_at: WallTime) -> Self {
+        let nothing = ReplaySelection::from_time_range(WallTime(1)..=WallTime(0));
+        Self {
+            selection: ReplaySelection { lost_ms: Some(accepted_at), ..nothing },
+            number: 0,
+            requested_ms: accepted_at,
+            first_batch: *late_batches.start(),
+            last_batch: *late_batches.end(),
+            last_timestamp: 0,
+            lines: 0,
+        }
+    }
+
+    pub(super) fn is_correction(&self) -> bool {
+        self.selection.confirmed_ms.is_empty()
+    }
+
+    /// A correction pins nothing, because it can do without its late batches.
+    pub(super) fn pin(&self) -> Option<LinkReplayPin> {
+        let pin = LinkReplayPin {
             first_batch: self.first_batch,
             last_selected_batch: self.last_batch,
             last_timestamp: self.last_timestamp,
-        }
+        };
+        if self.is_correction() { None } else { Some(pin) }
     }
 
     /// The length of its time range, in its writer's replay windows. 0 for a command.
@@ -161,6 +188,7 @@ impl QueuedReplay {
         *range = first.min(*range.start())..=last.max(*range.end());
         self.selection.lost_ms = Some(lost_at.max(later_lost_at));
         self.selection.only_once &= later.selection.only_once;
+        self.selection.is_precaution &= later.selection.is_precaution;
         self.selection.window = self.selection.window.max(later.selection.window);
         self.first_batch = self.first_batch.min(later.first_batch);
         self.last_batch = self.last_batch.max(later.last_batch);

@@ -25,6 +25,11 @@ const MAX_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// Keeps the doubling from overflowing.
 const MAX_GRACE_DOUBLINGS: u32 = 8;
 
+/// A reader reports a message within two seconds of its arrival, and confirms a trickle within another five. A message
+/// that takes longer may be written after much later ones.
+const MAX_REPORT_DELAY: Duration = Duration::from_millis(2500);
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(5);
+
 /// Maximum number of messages in memory. The rest are loaded once earlier messages are resolved.
 const MAX_LOADED_MESSAGES: usize = if cfg!(test) { 64 } else { 32 * 1024 };
 /// More messages are loaded only while the ledger has fewer than this.
@@ -108,6 +113,10 @@ struct SentMessageAwaitingAck {
     confirmed_at: WallTime,
     /// For how long later messages have been overtaking it. `None` if it is not suspect.
     suspect_for: Option<Duration>,
+    /// When the ledger first evaluated it.
+    awaited_since: Option<Instant>,
+    /// Whether a reader has reported that it has the message.
+    has_arrived: bool,
 }
 
 impl SentMessageAwaitingAck {
@@ -168,6 +177,8 @@ impl UnackedLedger {
             resends,
             confirmed_at,
             suspect_for: None,
+            awaited_since: None,
+            has_arrived: false,
         };
         let message = messages.entry(send_seq.number).or_insert(new_message);
 
@@ -210,8 +221,10 @@ impl UnackedLedger {
             let pending_ranges = report.pending.ranges(run);
 
             messages.retain(|&number, message| {
+                message.awaited_since.get_or_insert(now);
                 if ranges_contain(pending_ranges, number) {
                     message.suspect_for = None;
+                    message.has_arrived = true;
                 }
 
                 let outcome = if ranges_contain(acknowledged_ranges, number) {
@@ -270,6 +283,21 @@ impl UnackedLedger {
                 }
             }
         }
+    }
+
+    /// The batches of the messages that a reader or the broker is keeping waiting.
+    pub(crate) fn late_batches(&self, now: Instant) -> Vec<RangeInclusive<BatchRowId>> {
+        let late_messages = self.messages().filter(|message| {
+            let write_delay = if message.has_arrived {
+                MAX_WRITE_DELAY
+            } else {
+                Duration::ZERO
+            };
+            message
+                .awaited_since
+                .is_some_and(|time| now - time > MAX_REPORT_DELAY + write_delay)
+        });
+        late_messages.map(|message| message.rows.clone()).collect()
     }
 
     /// Removes and returns all loaded messages.

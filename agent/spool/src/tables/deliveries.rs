@@ -7,11 +7,10 @@ use forwarder::{TimeRange, WallTime};
 use rusqlite::{Connection, OptionalExtension, params};
 
 use crate::BatchTotals;
-use crate::ids::BatchDeliveryState::{self, Held, Queued};
+use crate::ids::BatchDeliveryState::{self, Held, Queued, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::sqlite::{self, query_all_rows};
 use crate::tables::sql::sql;
-use crate::timestamp_bounds::BatchTimestampBounds;
 
 /// The batch columns that the tallies and the sequence number records need when a delivery ends.
 pub(crate) struct DeliverySeqAndTotals {
@@ -29,7 +28,6 @@ pub(crate) struct DeliveryToChange {
     pub(crate) batch: BatchRowId,
     pub(crate) lines: u64,
     pub(crate) accepted_at: TimeRange,
-    pub(crate) timestamps: BatchTimestampBounds,
     pub(crate) raw_bytes: u64,
     pub(crate) block: Option<BatchRowId>,
     /// From the next hop's first receipt to the latest delivery. The end is [`WallTime::MAX`] while it is undelivered.
@@ -42,6 +40,13 @@ pub(crate) struct DeliveryToChange {
     pub(crate) copy_of: Option<BatchRowId>,
     /// The space-separated patterns whose lines a replay has copied from it.
     pub(crate) matched_patterns: String,
+}
+
+impl DeliveryToChange {
+    /// Whether a finished correction has sent it.
+    pub(crate) fn is_correction(&self) -> bool {
+        self.copy_of == Some(self.batch)
+    }
 }
 
 /// Adds a delivery. `reason` is why it is set aside.
@@ -213,8 +218,7 @@ pub(crate) fn find_in_states(
 ) -> Result<Vec<DeliveryToChange>, rusqlite::Error> {
     let mut statement = db.prepare_cached(
         "SELECT batch.id, lines, accepted_first_ms, accepted_last_ms, abs(raw_bytes), block,
-                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms,
-                timestamp_min, timestamp_max
+                coalesce(sent_ms, confirmed_ms, 0), confirmed_ms, replayed_ms, copy_of, coalesce(matched, ''), requeued_ms
          FROM delivery CROSS JOIN batch ON batch.id = delivery.batch
          WHERE delivery.link = ?1 AND delivery.state = ?2 AND delivery.batch BETWEEN ?3 AND ?4
          ORDER BY delivery.batch LIMIT ?5",
@@ -236,7 +240,6 @@ pub(crate) fn find_in_states(
                 batch: row.get(0)?,
                 lines: row.get(1)?,
                 accepted_at: TimeRange::from_ms(row.get(2)?, row.get(3)?),
-                timestamps: (row.get(12)?, row.get(13)?).into(),
                 raw_bytes: row.get(4)?,
                 block: row.get(5)?,
                 delivered_at: TimeRange::from_instant(sent_at).union(TimeRange::from_instant(delivered_at)),
@@ -302,6 +305,19 @@ pub(crate) fn first_batch_in_state(
     db.prepare_cached(sql)?
         .query_row((link, state, rows.start(), rows.end()), |row| row.get(0))
         .optional()
+}
+
+/// The first batch in `rows` that `link` has queued or is awaiting an acknowledgement for.
+pub(crate) fn first_in_transit(
+    db: &Connection,
+    link: LinkRowId,
+    rows: &RangeInclusive<BatchRowId>,
+) -> Result<Option<BatchRowId>, rusqlite::Error> {
+    let queued = first_batch_in_state(db, link, Queued, rows)?;
+    Ok(queued
+        .into_iter()
+        .chain(first_batch_in_state(db, link, Unacknowledged, rows)?)
+        .min())
 }
 
 /// The number of lines that `link` has in `state` from the batch `first` on, and when they were accepted. Unlike the tallies, it reads every row.

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::Batch;
-use forwarder::batch::{SLOT_SECONDS, count_metrics, name_and_timestamp};
+use forwarder::batch::{count_metrics, name_and_timestamp};
 use forwarder::{TimeRange, WallTime, remote_write};
 use rusqlite::{Connection, OptionalExtension, Row};
 use topology::model::NamePattern;
 
+use crate::LateDataPolicy;
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::tables::bodies::BatchBodyReader;
-use crate::tables::deliveries::DeliveryToChange;
+use crate::tables::deliveries::{self, DeliveryToChange};
 use crate::tables::leased_batch;
 use crate::tables::names::QueueAndOriginTables;
 use crate::tables::sql::sql;
@@ -35,6 +36,8 @@ pub(crate) struct ReplayPins {
     pub(crate) links: BTreeMap<LinkRowId, LinkReplayPin>,
     /// Whether they are protected from eviction.
     pub(crate) is_enforced: bool,
+    /// From these batches on, the links hold what they deliver for a correction. Only a lack of space evicts that.
+    pub(crate) first_late_batches: BTreeMap<LinkRowId, BatchRowId>,
 }
 
 /// The batches that the replays of one link may need: their selection, and the later lines for the same points.
@@ -46,16 +49,23 @@ pub(crate) struct LinkReplayPin {
     pub(crate) last_timestamp: i64,
 }
 
-impl LinkReplayPin {
-    /// Lines with later timestamps than this cannot share a point with the selection.
-    fn last_colliding_timestamp(self) -> i64 {
-        self.last_timestamp.saturating_add(SLOT_SECONDS)
-    }
-}
-
 impl ReplayPins {
-    pub(crate) fn contains(&self, link: LinkRowId, batch: BatchRowId) -> bool {
+    fn contains(&self, link: LinkRowId, batch: BatchRowId) -> bool {
         self.links.get(&link).is_some_and(|pin| batch >= pin.first_batch)
+    }
+
+    /// The first batch of `link` that a correction will read, or may have to because it is undelivered.
+    pub(crate) fn first_needed_for_correction(
+        &self,
+        db: &Connection,
+        link: LinkRowId,
+        policy: LateDataPolicy,
+    ) -> Result<BatchRowId, rusqlite::Error> {
+        let first_late = self.first_late_batches.get(&link).copied().unwrap_or(BatchRowId::MAX);
+        if !policy.corrects_delays() {
+            return Ok(first_late);
+        }
+        Ok(deliveries::first_in_transit(db, link, &(BatchRowId::MIN..=first_late))?.unwrap_or(first_late))
     }
 
     /// Whether `batch` may update a point that a replay selects, with the same timestamp. A running total does that.
@@ -85,7 +95,7 @@ impl ReplayPins {
         };
         let sql = "SELECT 1 FROM batch WHERE id = ?1 AND (id <= ?2 OR timestamp_min <= ?3)";
         db.prepare_cached(sql)?
-            .exists((batch, pin.last_selected_batch, pin.last_colliding_timestamp()))
+            .exists((batch, pin.last_selected_batch, pin.last_timestamp))
     }
 }
 
@@ -100,10 +110,9 @@ pub(crate) fn find_inessential(
          FROM (SELECT * FROM delivery WHERE link = ?1 AND state = " HELD " AND batch > ?2 ORDER BY batch LIMIT 32768) AS held
          CROSS JOIN batch ON batch.id = held.batch WHERE timestamp_min > ?3 AND copy_of IS NULL LIMIT 256"
     ))?;
-    let batches = statement
-        .query_map((link, pin.last_selected_batch, pin.last_colliding_timestamp()), |row| {
-            BatchHeldForReplay::from_row(link, row)
-        })?;
+    let batches = statement.query_map((link, pin.last_selected_batch, pin.last_timestamp), |row| {
+        BatchHeldForReplay::from_row(link, row)
+    })?;
     batches.collect()
 }
 
@@ -129,6 +138,18 @@ pub(crate) fn mark_as_requeued(
 ) -> Result<(), rusqlite::Error> {
     let sql = sql!("UPDATE delivery SET copy_of = ?3, requeued_ms = ?4 WHERE link = ?1 AND state = " WAITING " AND batch = ?2");
     tx.prepare_cached(sql)?.execute((link, batch, copy_of, queued_at.0))?;
+    Ok(())
+}
+
+/// Makes each copy of a finished correction, from `first_copy` on, its own original. Graphite can lose it like any batch,
+/// and the batches that its lines come from may be long delivered.
+pub(crate) fn mark_as_corrections(
+    db: &Connection,
+    link: LinkRowId,
+    first_copy: BatchRowId,
+) -> Result<(), rusqlite::Error> {
+    let sql = sql!("UPDATE delivery SET copy_of = batch WHERE link = ?1 AND state = " HELD " AND batch >= ?2 AND copy_of IS NOT NULL");
+    db.execute(sql, (link, first_copy))?;
     Ok(())
 }
 
@@ -262,10 +283,11 @@ pub(crate) fn oldest_unpinned(
 pub(crate) fn first_of_last_deliveries(
     db: &Connection,
     link: LinkRowId,
-    window_ms: i64,
+    window: Duration,
 ) -> Result<Option<BatchRowId>, rusqlite::Error> {
     let sql = "SELECT min(batch) FROM delivery WHERE link = ?1 AND state = ?2
                AND confirmed_ms >= (SELECT max(confirmed_ms) FROM delivery WHERE link = ?1 AND state = ?2) - ?3";
+    let window_ms = i64::try_from(window.as_millis()).unwrap_or(i64::MAX);
     db.query_row(sql, (link, BatchDeliveryState::Held, window_ms), |row| row.get(0))
 }
 
@@ -286,13 +308,13 @@ impl ReplayCopy {
     pub(crate) fn from_batch(batch: Batch) -> Option<Self> {
         let mut content = Vec::new();
         batch.append_content(&mut content).ok()?;
-
-        let hops = match batch.origin {
-            Some(origin) if !origin.hops.is_empty() => Some(origin.hops.join(",").into()),
-            _ => None,
-        };
-        Some(Self { hops, content })
+        Some(Self { hops: hops_of(&batch), content })
     }
+}
+
+pub(crate) fn hops_of(batch: &Batch) -> Hops {
+    let origin = batch.origin.as_ref().filter(|origin| !origin.hops.is_empty())?;
+    Some(origin.hops.join(",").into())
 }
 
 /// The number of metrics in a batch's `content` whose names match.

@@ -194,6 +194,26 @@ fn the_backlog_on_a_disk_that_is_mounted_late_is_merged_even_across_a_restart() 
 }
 
 #[test]
+fn the_held_batches_of_a_found_spool_are_sent_only_with_a_replay_window() {
+    for (replay_window, expected_lines) in [(None, 0), (Some(std::time::Duration::from_secs(600)), 1)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = super::hold::with_hold(one_link_config(dir.path()));
+        config.links[0].leads_only_to_graphite = true;
+        config.links[0].replay_window = replay_window;
+
+        let mut found = Spool::open(config.clone(), WallTime(0)).unwrap();
+        append_text(&mut found, "a 1 1\n");
+        super::hold::deliver_all(&mut found, 0, Lane::Backlog, 0);
+        drop(found);
+
+        fs::rename(dir.path().join("spool.db"), dir.path().join("spool.db.unmerged-7")).unwrap();
+        let mut spool = Spool::open(config, WallTime(0)).unwrap();
+        run_background_work(&mut spool);
+        assert_eq!(spool.report().unwrap().backlog_lines(), expected_lines);
+    }
+}
+
+#[test]
 fn a_renamed_link_inherits_a_found_backlog() {
     let [dir, other_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut other =

@@ -49,7 +49,7 @@ pub(super) fn deliver_replays(spool: &mut Spool, link: usize, at_ms: i64) -> Str
 /// Queues `lines` for the first link, as a replay does.
 pub(super) fn append_replay_copy(spool: &mut Spool, lines: &str) {
     let copy = tables::held::ReplayCopy { hops: None, content: lines.into() };
-    let mut sequence = transaction::ReplaySeqAllocator::with_random_epoch(&spool.db).unwrap();
+    let mut sequence = transaction::ReplaySeqAllocator::for_database(&spool.db, None).unwrap();
     spool
         .transact(|transaction| {
             transaction.append_replay_copy(LINK, &copy, BatchRowId::FIRST, &mut sequence, WallTime(0))
@@ -498,6 +498,7 @@ fn a_command_does_not_treat_a_spool_larger_than_its_reserve_as_full() {
 fn replay_until_now(spool: &mut Spool, from_ms: i64, pattern: &str, only_once: bool) -> String {
     let pattern = Some(pattern.to_owned());
     let action = SpoolChangeAction::Replay(ReplaySelection {
+        is_precaution: false,
         confirmed_ms: WallTime(from_ms)..=WallTime(HOUR_MS),
         pattern,
         only_once,

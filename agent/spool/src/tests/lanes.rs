@@ -4,8 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use forwarder::Lease;
+use forwarder::pace::CatchUpPacer;
 use proptest::prelude::*;
 use tokio::time::timeout;
+use topology::catch_up::{CatchUpPolicy, PaceSettings};
 
 use super::change::{append_many, command_for_link, run_change};
 use super::faults::{append_text, two_link_config};
@@ -31,16 +33,17 @@ fn lease_from_lane(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<Lease
     spool.lease(LINK, lane, max_bytes).unwrap()
 }
 
-/// Delivers the backlog as a source does, through the read-ahead buffer.
-fn send_backlog(spool: &mut Spool, now: WallTime) -> String {
+/// Delivers a lane as a source does, through the read-ahead buffer.
+pub(super) fn send_lane(spool: &mut Spool, lane: Lane, now: WallTime) -> String {
     let mut sent = String::new();
-    while spool.links[0].leases.has_unsent(Lane::Backlog) {
-        let batches = lease_from_lane(spool, Lane::Backlog, 4000);
-        spool.links[0].leases.buffer_read_ahead(Lane::Backlog, batches);
+    while spool.links[0].leases.has_unsent(lane) {
+        let batches = lease_from_lane(spool, lane, 4000);
+        spool.links[0].leases.buffer_read_ahead(lane, batches);
 
-        if let Some((key, batch)) = spool.links[0].leases.take_unpaced(Lane::Backlog) {
+        if let Some((key, batch)) = spool.links[0].leases.take_unpaced(lane) {
             sent += &batch_text(&batch);
             let rows = spool.links[0].leases.end_lease(key).unwrap();
+            spool.note_backlog_in_flight().unwrap();
             let result = spool.transact(|transaction| {
                 transaction.record_confirmation_time(LINK, now)?;
                 transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered)
@@ -52,35 +55,17 @@ fn send_backlog(spool: &mut Spool, now: WallTime) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_older_part_of_a_backlog_does_not_leave_an_older_value() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = two_lane_config(dir.path());
-    config.links[0].restores_newest_values = true;
-    let mut spool = Spool::open(config, WallTime(0)).unwrap();
-    let hours = |count: u64| WallTime(0) + Duration::from_secs(3600 * count);
-
-    for (line, accepted_at) in [("total 100 1\n", hours(0)), ("total 250 1\n", hours(2))] {
-        let accepted_at = TimeRange::from_instant(accepted_at);
-        let sealed = RawBatch { accepted_at, timestamps: (1, 1), ..raw_batch(line) }.seal(0);
-        spool.transact(|transaction| transaction.append(&sealed)).unwrap();
-    }
-    spool.links[0]
-        .leases
-        .advance_lane_border(spool.table_cache.next_id.previous());
-
-    spool.postpone_batches_older_than_a_day(hours(25)).unwrap();
-    assert_eq!(send_backlog(&mut spool, hours(25)), "total 250 1\ntotal 100 1\n");
-    spool.restore_newest_values(hours(25)).unwrap();
-    assert_eq!(send_backlog(&mut spool, hours(25)), "total 250 1\n");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_backlog_that_is_older_than_a_day_starts_just_inside_that_day() {
     const MINUTE_MS: i64 = 60_000;
 
-    for (outage_minutes, max_age_hours, first_sent) in
-        [(23 * 60, 200, 0), (25 * 60, 200, 75), (49 * 60, 200, 25 * 60 + 15), (25 * 60, 30, 0)]
-    {
+    // A slow link cannot get the last quarter of an hour of that day to whisper in time.
+    for (outage_minutes, max_age_hours, is_slow, first_sent) in [
+        (23 * 60, 200, false, 0),
+        (25 * 60, 200, false, 60),
+        (25 * 60, 200, true, 75),
+        (49 * 60, 200, false, 25 * 60),
+        (25 * 60, 30, false, 0),
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let mut config = two_lane_config(dir.path());
         config.links[0].max_age = Some(Duration::from_secs(3600 * max_age_hours));
@@ -100,8 +85,18 @@ async fn a_backlog_that_is_older_than_a_day_starts_just_inside_that_day() {
         spool.links[0].leases.buffer_read_ahead(Lane::Backlog, first_batches);
 
         let now = WallTime(MINUTE_MS * i64::try_from(outage_minutes).unwrap());
+        if is_slow {
+            let settings = PaceSettings {
+                policy: CatchUpPolicy::ReplaysOnly,
+                floor: 0.01,
+                ..PaceSettings::default()
+            };
+            let mut pacer = spool.links[0].leases.pacer.lock();
+            *pacer = CatchUpPacer::default();
+            pacer.configure(settings);
+        }
         spool.postpone_batches_older_than_a_day(now).unwrap();
-        let sent = send_backlog(&mut spool, now);
+        let sent = send_lane(&mut spool, Lane::Backlog, now);
 
         let (older, recent) = minutes.split_at(first_sent / 5);
         assert_eq!(

@@ -14,6 +14,7 @@ fn open_spool(dir: &Path) -> Spool {
         ..with_hold(one_link_config(dir))
     };
     config.links[0].fresh_first = true;
+    config.links[0].late_data = LateDataPolicy::Correct;
     Spool::open(config, WallTime(0)).unwrap()
 }
 
@@ -39,15 +40,31 @@ fn report_loss(spool: &mut Spool, first_ms: i64, last_ms: i64) {
 }
 
 #[test]
-fn only_later_lines_for_the_same_series_and_minute_follow_the_range() {
+fn only_the_last_values_of_the_same_series_follow_the_range() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_spool(dir.path());
     append_and_deliver(&mut spool, "total 100 0\nload 1 600\n", 0);
-    append_and_deliver(&mut spool, "total 200 0\nload 2 659\nother 1 600\n", 60_000);
+    append_and_deliver(&mut spool, "total 200 0\nload 2 659\nother 1 600\nother 2 600\n", 60_000);
     append_and_deliver(&mut spool, "total 250 0\nload 3 660\n", 70_000);
 
     report_loss(&mut spool, 0, 0);
-    assert_eq!(deliver_replays(&mut spool, 0, HOUR_MS), "total 100 0\ntotal 250 0\nload 1 600\nload 2 659\n");
+    assert_eq!(deliver_replays(&mut spool, 0, HOUR_MS), "load 1 600\ntotal 100 0\nload 3 660\ntotal 250 0\n");
+
+    // The database can lose the correction alone.
+    report_loss(&mut spool, HOUR_MS + 10_000, 2 * HOUR_MS);
+    assert_eq!(deliver_replays(&mut spool, 0, 2 * HOUR_MS), "load 3 660\ntotal 250 0\n");
+}
+
+#[test]
+fn a_replay_to_an_aggregator_has_no_correction() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = open_spool(dir.path());
+    spool.config.links[0].late_data = LateDataPolicy::Ignore;
+    append_and_deliver(&mut spool, "count 1 0\n", 0);
+    append_and_deliver(&mut spool, "count 2 0\n", 60_000);
+
+    run_change(&mut spool, replay_command(WallTime(0)..=WallTime(0), None));
+    assert_eq!(deliver_replays(&mut spool, 0, HOUR_MS), "count 1 0\n");
 }
 
 #[test]
@@ -123,11 +140,12 @@ fn the_range_of_a_cancelled_command_is_unverified() {
     assert_eq!(spool.unverified_metrics().unwrap().len(), 1);
 }
 
-/// Keeps the last value per series and minute, as whisper does.
+/// Keeps the last value per series and hour, as whisper does with such slots.
 fn write_to_whisper(whisper: &mut BTreeMap<(String, i64), String>, lines: &str) {
     for line in lines.lines() {
         let fields: Vec<_> = line.split(' ').collect();
-        whisper.insert((fields[0].to_owned(), fields[2].parse::<i64>().unwrap() / 60), fields[1].to_owned());
+        whisper
+            .insert((fields[0].to_owned(), fields[2].parse::<i64>().unwrap() / 3600), fields[1].to_owned());
     }
 }
 
@@ -144,11 +162,11 @@ fn the_last_value_wins_however_the_batches_of_a_replay_are_reordered() {
         let mut expected = BTreeMap::new();
         let mut whisper = BTreeMap::new();
         let mut in_flight = Vec::new();
-        for second in 0..200 {
+        for second in 0..400 {
             if second <= last_update {
                 let mut lines = String::new();
                 for _ in 0..400 {
-                    let timestamp = if rng.bool() { 0 } else { 600 + 3 * second };
+                    let timestamp = if rng.bool() { 0 } else { 3600 + 180 * second };
                     lines += &format!(
                         "a.series.with.a.long.name.{} {} {timestamp}\n",
                         rng.u32(..series_count),
@@ -197,17 +215,15 @@ fn a_dense_series_needs_no_extra_round_trips() {
             write_to_whisper(&mut expected, &lines);
         }
 
-        // Nothing is confirmed.
+        // The replay and its correction need one round trip each.
         report_loss(&mut spool, 0, 0);
         let mut whisper = BTreeMap::new();
-        for second in 0..10 {
-            while spool.run_replay_step(WallTime(1000 * second)).unwrap() {}
-            while spool.links[0].leases.has_leasable_batch(Lane::Backlog) {
-                for leased in spool.lease(LINK, Lane::Backlog, 1).unwrap() {
-                    write_to_whisper(&mut whisper, &batch_text(&leased.batch));
-                }
-            }
+        for minute in 1..4 {
+            while spool.run_replay_step(WallTime(60_000 * minute)).unwrap() {}
+            write_to_whisper(&mut whisper, &deliver_all(&mut spool, 0, Lane::Backlog, 60_000 * minute));
         }
+        while spool.run_replay_step(WallTime(HOUR_MS)).unwrap() {}
+        assert_eq!(spool.replay_counters("eu").unwrap().finished, 1);
         assert_eq!(whisper, expected);
     }
 }

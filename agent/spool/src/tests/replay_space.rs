@@ -36,6 +36,7 @@ pub(super) fn replay_all_command(pattern: Option<&str>) -> SpoolChange {
         until_now: false,
         lost_ms: None,
         database: None,
+        is_precaution: false,
     });
     SpoolChange {
         selection: BatchSelection::default(),
@@ -66,7 +67,9 @@ fn assert_replay_is_complete(set_limit: fn(&mut SpoolLinkConfig), pattern: Optio
 
     for link in 0..2 {
         run_maintenance(&mut spool, clock_at(60_000));
-        assert_eq!(deliver_replays(&mut spool, link, 60_000).lines().count(), lines, "{pattern:?}");
+        // The correction repeats the last line of each series.
+        let replayed = deliver_replays(&mut spool, link, 60_000);
+        assert_eq!(BTreeSet::from_iter(replayed.lines()).len(), lines, "{pattern:?}");
         assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
     }
 

@@ -35,13 +35,17 @@ impl SpoolTransaction<'_> {
         self.evict_held_while(&links::all_ids(self.tx)?, |total, _| total.estimated_file_bytes() < bytes)
     }
 
-    /// Evicts the oldest held batches of `link`, up to about this many stored `bytes`.
+    /// Evicts the oldest held batches of `link`, up to about this many stored `bytes`, unless a correction needs them.
     pub(crate) fn evict_held_for_link(
         &mut self,
         link: LinkIndex,
         bytes: u64,
     ) -> Result<BatchTotals, rusqlite::Error> {
-        self.evict_held_while(&[self.links[link].id], |total, _| total.bytes.unsigned_abs() < bytes)
+        let (id, policy) = (self.links[link].id, self.config.links[link].late_data);
+        let first_needed = self.replay_pins.first_needed_for_correction(self.tx, id, policy)?;
+        self.evict_held_while(&[id], |total, held| {
+            total.bytes.unsigned_abs() < bytes && held.batch < first_needed
+        })
     }
 
     /// Evicts the oldest batches that `links` hold while `should_evict` returns true. The predicate receives the amount

@@ -9,7 +9,7 @@ use forwarder::{Lane, TimeRange, WallTime};
 
 use super::{OutcomeAwaitingSalvage, SameEpochDeliveries, SetAsideBatchEvent, SpoolTransaction};
 use crate::ids::BatchDeliveryState::{self, Queued, SetAside};
-use crate::ids::{BatchRowId, LinkIndex};
+use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::batches::{self, BatchIdentity, BatchProvenance};
 use crate::tables::seen::SeqSetName;
 use crate::tables::tally::TallyAccount;
@@ -31,6 +31,24 @@ impl SpoolTransaction<'_> {
     fn has_hold(&self, link: LinkIndex) -> bool {
         self.config.links[link].hold.is_some()
             && !self.links[link].leases.is_hold_waived.load(Ordering::Relaxed)
+    }
+
+    /// Whether `rows` are late data, follow such data, or are overtaking an undelivered batch.
+    pub(super) fn is_needed_for_correction(
+        &self,
+        link: LinkRowId,
+        rows: &RangeInclusive<BatchRowId>,
+    ) -> Result<bool, rusqlite::Error> {
+        let policy = self
+            .link_config(link)
+            .map(|config| config.late_data)
+            .unwrap_or_default();
+        let is_late = self
+            .replay_pins
+            .first_late_batches
+            .get(&link)
+            .is_some_and(|first| first <= rows.end());
+        Ok(is_late || self.replay_pins.first_needed_for_correction(self.tx, link, policy)? < *rows.start())
     }
 
     /// Appends a batch that was delivered at `now` without passing through the spool, and holds it for its links.
@@ -169,7 +187,7 @@ impl SpoolTransaction<'_> {
     ) -> Result<usize, rusqlite::Error> {
         let link_id = self.links[link].id;
         let name = &self.config.links[link].name;
-        let is_held = self.has_hold(link) || self.replay_pins.contains(link_id, *rows.end());
+        let is_held = self.has_hold(link) || self.is_needed_for_correction(link_id, rows)?;
 
         let count = if is_held {
             self.record_confirmed_rows(link, state, rows, Some(TallyAccount::Held))?;

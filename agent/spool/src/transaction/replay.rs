@@ -2,7 +2,7 @@
 //!
 //! A copy has a new sequence number, because the next hop would discard the original's number as a duplicate.
 
-use forwarder::{Epoch, Lane, TimeRange, WallTime};
+use forwarder::{DatabaseTag, Epoch, Lane, TimeRange, WallTime};
 use rusqlite::Connection;
 
 use super::{SameEpochDeliveries, SpoolTransaction};
@@ -23,8 +23,16 @@ pub(crate) struct ReplaySeqAllocator {
 }
 
 impl ReplaySeqAllocator {
-    pub(crate) fn with_random_epoch(db: &Connection) -> Result<Self, rusqlite::Error> {
-        Ok(Self { epoch: names::random_epoch(db)?, next_seq: 1 })
+    /// With a `database`, the readers write the copies only to that.
+    pub(crate) fn for_database(
+        db: &Connection,
+        database: Option<DatabaseTag>,
+    ) -> Result<Self, rusqlite::Error> {
+        let epoch = names::random_epoch(db)?;
+        Ok(Self {
+            epoch: database.map_or(epoch, |database| database.to_epoch(epoch)),
+            next_seq: 1,
+        })
     }
 }
 

@@ -61,7 +61,7 @@ impl<'a> SpoolTransaction<'a> {
         now: WallTime,
     ) -> Result<(), rusqlite::Error> {
         let is_hold_off = self.link_config(link).is_some_and(|config| config.hold.is_none());
-        if is_hold_off && !self.replay_pins.contains(link, id) {
+        if is_hold_off && !self.is_needed_for_correction(link, &(id..=id))? {
             self.remove_held_or_unacked(link, Unacknowledged, id)?;
             return links::advance_replay_horizon(self.tx, link, now);
         }
@@ -156,7 +156,7 @@ impl<'a> SpoolTransaction<'a> {
     }
 
     /// `None` if the link is no longer in the topology.
-    fn link_config(&self, link: LinkRowId) -> Option<&'a SpoolLinkConfig> {
+    pub(super) fn link_config(&self, link: LinkRowId) -> Option<&'a SpoolLinkConfig> {
         let index = SpoolLink::index_of(self.links, link)?;
         Some(&self.config.links[index])
     }

@@ -71,6 +71,7 @@ impl SpoolReplayArguments {
         let replay_change = |scope: ReplayBatchScope| SpoolChange {
             selection: BatchSelection { link: self.link.clone(), ..BatchSelection::default() },
             action: SpoolChangeAction::Replay(ReplaySelection {
+                is_precaution: false,
                 confirmed_ms: from..=to,
                 pattern: self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()),
                 only_once: scope == ReplayBatchScope::NotYetReplayed,

@@ -6,13 +6,14 @@
 //!
 //! `PACKETBOAT_SEED=N cargo test simulation::brokered::populations::seeds -- --ignored` reproduces a run with logging.
 
+mod last_values;
 mod mesh;
+mod recovery;
 
 use fastrand::Rng;
 
 use self::mesh::{HUB, PopulatedMesh, Population, Route, Site, site_name};
 use crate::simulation::bounded_cache::BoundedCache;
-use crate::simulation::graphite::daily_total;
 use crate::simulation::scenario::InjectedFaultKind;
 use crate::simulation::{SECOND, reduced_seed_range, run_in_virtual_time};
 
@@ -370,48 +371,5 @@ fn replays_do_not_pile_up_if_graphite_keeps_breaking() {
             check.wait_for_replays(12).await;
             check.assert_safe_within(60);
         });
-    }
-}
-
-#[test]
-#[ignore = "slow; tests/run includes it"]
-fn the_newest_value_of_a_point_wins_after_a_catch_up() {
-    const TIMESTAMP: i64 = 1_600_000_000;
-
-    for route in [Route::Broker, Route::Hub, Route::Direct] {
-        for restarts_site in [false, true] {
-            run_in_virtual_time(0, async {
-                let mut mesh = PopulatedMesh::start(Population::of(vec![Site::steady(route, 1000)])).await;
-                mesh.run_for_seconds(10).await;
-
-                mesh.broker.lock().disconnect_node(&site_name(0));
-                let path = if route == Route::Hub {
-                    &mesh.path_to_hub
-                } else {
-                    &mesh.graphite
-                };
-                if route != Route::Broker {
-                    path.inject_fault(InjectedFaultKind::NetworkOutage, SECOND * 125);
-                }
-                mesh.run_for_seconds(120).await;
-                mesh.accept_text(0, daily_total(100), TIMESTAMP).await;
-                mesh.run_for_seconds(5).await;
-
-                mesh.broker.lock().restore_connectivity();
-                mesh.run_for_seconds(RECONNECT_SECONDS).await;
-                mesh.accept_text(0, daily_total(250), TIMESTAMP).await;
-                mesh.run_for_seconds(10).await;
-                assert_eq!(mesh.graphite.with_ledger(|ledger| ledger.last_total()), Some(daily_total(250)));
-
-                if restarts_site {
-                    mesh.kill_node(&site_name(0)).await;
-                    mesh.start_node(&site_name(0)).await;
-                }
-                mesh.run_for_seconds(200).await;
-                let result =
-                    (mesh.lag(0) < MAX_FRESH_LAG, mesh.graphite.with_ledger(|ledger| ledger.last_total()));
-                assert_eq!(result, (true, Some(daily_total(250))), "{route:?} {restarts_site}");
-            });
-        }
     }
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use topology::model::LoadBalancing;
 
 use super::{line, long_names};
-use crate::batch::{Lease, Receipt, end_of_slot};
+use crate::batch::{Lease, Receipt, end_of_series};
 use crate::sink::SinkEvent;
 
 /// A callback that receives a line.
@@ -151,7 +151,7 @@ impl GraphiteLeaseQueue {
         entry.lease.drop_plain_content();
 
         // The lines that do not fit keep their position in the queue.
-        if let Some(length) = end_of_slot(&text[start..], capacity)
+        if let Some(length) = end_of_series(&text[start..], capacity)
             && length < chunk.range.len()
         {
             let split_offset = chunk.range.start + length;

@@ -15,7 +15,7 @@ use super::{
     SubscriptionHooks,
 };
 use crate::WallTime;
-use crate::batch::{Batch, BatchEncoding, BatchPart, Lane, MAX_BATCH_RAW_BYTES, end_of_slot};
+use crate::batch::{Batch, BatchEncoding, BatchPart, Lane, MAX_BATCH_RAW_BYTES, end_of_series};
 use crate::clock::Clock;
 use crate::remote_write;
 use crate::stomp::MessageFrame;
@@ -411,7 +411,7 @@ pub(super) fn split_if_backlog(batch: Batch) -> Vec<Batch> {
     let mut lines = Bytes::from(content);
     let mut pieces = Vec::new();
     while !lines.is_empty() {
-        let body = lines.split_to(end_of_slot(&lines, PIECE_BYTES).unwrap_or(lines.len()));
+        let body = lines.split_to(end_of_series(&lines, PIECE_BYTES).unwrap_or(lines.len()));
         pieces.push(Batch {
             origin: batch.origin.clone(),
             ..build_plain_batch(body, batch.accepted_ms.clone())

@@ -122,7 +122,9 @@ fn a_crash_of_carbon_is_replayed_once_for_both_consumers() {
     mesh.restart_carbon_and_wait_for_replay(&mut carbon);
 
     for site in &mesh.sites {
-        assert_eq!(site.link_status("eu")["delivered"]["lines"], 2 * per_site);
+        // The correction adds the last line of each of the 500 series, for one hour or two.
+        let delivered = site.link_status("eu")["delivered"]["lines"].as_u64().unwrap();
+        assert!((500..=1000).contains(&(delivered - 2 * per_site as u64)), "{delivered}");
     }
     let outages = lossy_text(&mesh.run_on_c1("outages").stdout);
     assert!(outages.contains("replayed"), "{outages}");
@@ -357,7 +359,8 @@ fn a_mesh_replay_fails_for_a_site_that_cannot_cover_the_range() {
             && lossy_text(&single_site_replay.stdout).ends_with("done: 1,000 metrics\n"),
         "{single_site_replay:?}"
     );
-    assert_eq!(mesh.duplicate_count(), 1000);
+    // Its correction adds the last line of each of the site's 500 series.
+    assert_eq!(mesh.duplicate_count(), 1500);
 
     let mesh_replay = mesh.run_on_c1("replay --from 30m");
     assert!(

@@ -38,6 +38,12 @@ impl AckedMesh {
     }
 
     fn wait_for_automatic_replays(&self) {
+        for site in &self.sites {
+            poll_until(WAIT_TIMEOUT, "the end of the correction", || {
+                let link = site.link_status("eu");
+                ok_if(link["is_correcting"].is_null(), link)
+            });
+        }
         for consumer in &self.consumers {
             poll_until(WAIT_TIMEOUT, "the end of all replays", || {
                 let restarts = consumer.status()["database_restarts"].clone();

@@ -109,6 +109,10 @@ fn a_replay_without_hold_fails_for_what_it_cannot_cover() {
     mesh.edit_topology("encoding: columnar", "encoding: columnar, hold: off");
     mesh.send_to_each_site(6000);
     mesh.wait_for_all_acks();
+    poll_until(WAIT_TIMEOUT, "the end of any correction", || {
+        let held = mesh.sites[0].link_status("eu")["held"]["lines"].clone();
+        ok_if(held == 0, held)
+    });
 
     mesh.stop_consumers();
     mesh.send_to_each_site(40);

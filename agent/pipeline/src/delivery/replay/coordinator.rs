@@ -282,15 +282,16 @@ impl ReplayCoordinator {
         if self.plan.has_several_databases {
             replay.database = self.plan.database_links.get(&restart.link).map(|link| link.database);
         }
-        let mut has_evidence = !self.plan.has_competitors || restart.cause.proves_loss();
+        replay.is_precaution = !restart.cause.proves_loss();
         for replaced in self
             .state
             .replays
             .extract_if(.., |earlier| Some(earlier.id) == restart.replay)
         {
             replay.failed_attempts = replaced.failed_attempts.saturating_add(1);
-            has_evidence |= !replaced.awaits_evidence && replaced.has_source(&self.plan.node);
+            replay.is_precaution &= replaced.is_precaution || replaced.awaits_evidence;
         }
+        replay.awaits_evidence = replay.is_precaution;
 
         restart.state = RestartRecoveryState::Replaying;
         restart.replay = Some(replay.id);
@@ -299,8 +300,6 @@ impl ReplayCoordinator {
 
         self.state.replays.insert(0, replay);
         self.omit_needless_sources(0);
-        let replay = &mut self.state.replays[0];
-        replay.awaits_evidence = !has_evidence && replay.has_source(&self.plan.node);
     }
 
     /// By backlog of this node, the start of the deliveries that a replay needs, or may need soon.
@@ -534,7 +533,7 @@ impl ReplayCoordinator {
 
         let mut requests = Vec::new();
         for replay in self.state.replays.iter().rev() {
-            if replay.awaits_evidence && agent == self.plan.node {
+            if replay.awaits_evidence && agent == self.plan.node && self.plan.has_competitors {
                 continue;
             }
 
@@ -552,6 +551,7 @@ impl ReplayCoordinator {
                     lost_ago_ms: saturating_millis(now.since(replay.started_ms)),
                     window_ms: window.map_or(0, saturating_millis),
                     database: replay.database.filter(|_| agent != self.plan.node),
+                    is_precaution: replay.is_precaution,
                 });
             }
         }
@@ -680,6 +680,7 @@ fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -
         first_ms: range.first,
         last_ms: range.last,
         failed_attempts: 0,
+        is_precaution: false,
         awaits_evidence: false,
         is_for_all_sites: false,
         database: None,

@@ -1,4 +1,5 @@
-//! Finds out whether Graphite has really restarted, before a competing consumer replays its own copies.
+//! Finds out whether Graphite has really restarted. If not, a replay is slower, and a competing consumer leaves out its own
+//! copies.
 //!
 //! Such a consumer has only some of the values of a point. Its replay could overwrite a later value that a competitor
 //! has written, which is a price worth paying only if the server has lost its cache.

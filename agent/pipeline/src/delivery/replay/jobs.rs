@@ -41,6 +41,7 @@ struct ReplayJobState {
     lost_at: WallTime,
     window: Option<Duration>,
     database: Option<DatabaseTag>,
+    is_precaution: bool,
     requested_at: Instant,
     /// The number of the request in the spool, once it is queued.
     request_number: Option<u64>,
@@ -77,6 +78,7 @@ impl ReplayJobs {
             lost_at,
             window: (request.window_ms > 0).then(|| Duration::from_millis(request.window_ms)),
             database: request.database,
+            is_precaution: request.is_precaution,
             requested_at: Instant::now(),
             request_number: None,
             delivered_lines: None,
@@ -225,6 +227,7 @@ impl ReplayJobState {
             lost_ms: Some(self.lost_at),
             window: self.window,
             database: self.database,
+            is_precaution: self.is_precaution,
             ..ReplaySelection::from_time_range(stored_range.first..=stored_range.last + MAX_RECEIPT_DELAY)
         };
         let change = SpoolChange {

@@ -34,6 +34,9 @@ pub(crate) struct ReplayRequest {
     /// The only database that is to get the copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) database: Option<DatabaseTag>,
+    /// Whether nothing shows that the database has lost anything.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) is_precaution: bool,
 }
 
 impl ReplayRequest {

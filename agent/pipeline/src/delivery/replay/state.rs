@@ -267,7 +267,10 @@ pub struct ReplayRequestProgress {
     pub(crate) last_ms: WallTime,
     /// The number of unfinished replays that this replay has replaced after another break.
     pub failed_attempts: u32,
-    /// Whether the writer's own copies are waiting for evidence that the server has restarted.
+    /// Whether nothing has shown that the server has lost anything.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(super) is_precaution: bool,
+    /// Whether the server is being probed for such evidence. The own copies of a competing consumer wait for it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) awaits_evidence: bool,
     /// Whether an operator has requested it from all sites. `sources` omits those that hold nothing of the range.

@@ -9,7 +9,7 @@ use super::checks::Timeline;
 use super::deployment::{
     BROKER, Fault, GRAPHITE, LINES_PER_BATCH, Observation, ReferenceDeployment, SA, SITES, TICK, TOPOLOGY, US,
 };
-use super::{STARTUP_TIME, run_unobserved};
+use super::{FAULT_DURATION, STARTUP_TIME, run_unobserved};
 use crate::simulation::run_in_virtual_time;
 
 const RELATIVE_TOLERANCE: f64 = 0.1;
@@ -17,8 +17,9 @@ const RELATIVE_TOLERANCE: f64 = 0.1;
 const TOLERANCE_BATCHES: u32 = 4;
 /// When an outage begins, Graphite has read some lines whose delivery nobody has confirmed yet.
 const UNCONFIRMED_TIME: Duration = Duration::from_secs(10);
-/// A broker with an alarm still delivers the first messages of the next session, but their sender never learns that.
-const UNCONFIRMED_TIME_IN_ALARM: Duration = Duration::from_secs(70);
+/// A broker with an alarm still delivers the first messages of each session, but their sender never learns that. In a
+/// session for the backlog, they can contain all of it.
+const UNCONFIRMED_TIME_IN_ALARM: Duration = FAULT_DURATION;
 
 const STEADY_BATCHES_PER_TICK: u32 = 10;
 const OUTAGE_DURATION: Duration = Duration::from_secs(5 * 60);

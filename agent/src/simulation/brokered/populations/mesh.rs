@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use forwarder::stomp::StompEndpointConnectError;
-use forwarder::{Clock, TimeRange, WallTime};
+use forwarder::{Clock, TimeRange};
 use inputs::stomp::ReloadableStompState;
 use parking_lot::Mutex;
 use pipeline::delivery::GraphiteRestartRecord;
@@ -129,6 +129,7 @@ pub(super) struct PopulatedMesh {
     pub(super) population: Population,
     pub(super) graphite: SimulatedNetwork,
     pub(super) path_to_hub: SimulatedNetwork,
+    pub(super) path_to_broker: SimulatedNetwork,
     pub(super) broker: Arc<Mutex<SimulatedBroker>>,
     /// The lines that Graphite had read at the end of each second.
     pub(super) lines_read: Vec<usize>,
@@ -136,8 +137,8 @@ pub(super) struct PopulatedMesh {
     topology: Mesh,
     hosts: BTreeMap<String, SimulatedHost<Connector>>,
     hub_server: Option<watch::Sender<Arc<ReloadableStompState>>>,
-    /// The time on each clock, and its skew.
-    clocks: Vec<(Arc<AtomicI64>, i64)>,
+    /// The time on each node's clock, and its skew.
+    clocks: BTreeMap<String, (Arc<AtomicI64>, i64)>,
     unread_by_site: Vec<VecDeque<UnreadLines>>,
     accepted_lines: usize,
     started_at: Instant,
@@ -158,13 +159,14 @@ impl PopulatedMesh {
         let mut mesh = Self {
             graphite: SimulatedNetwork::start(&graphite),
             path_to_hub: network(WAN_LATENCY),
+            path_to_broker: wan.clone(),
             broker: Arc::default(),
             lines_read: vec![0],
             nodes: BTreeMap::new(),
             topology: population.topology(),
             hosts: BTreeMap::new(),
             hub_server: None,
-            clocks: Vec::new(),
+            clocks: BTreeMap::new(),
             unread_by_site: population.sites.iter().map(|_| VecDeque::new()).collect(),
             accepted_lines: 0,
             started_at: Instant::now(),
@@ -201,7 +203,8 @@ impl PopulatedMesh {
 
     async fn add_host(&mut self, name: &str, connector: Connector, skew_seconds: i64) {
         let now_ms = Arc::new(AtomicI64::new(START_TIME_MS + 1000 * skew_seconds));
-        self.clocks.push((Arc::clone(&now_ms), skew_seconds));
+        self.clocks
+            .insert(name.to_owned(), (Arc::clone(&now_ms), skew_seconds));
 
         let host = SimulatedHost {
             name: name.to_owned(),
@@ -231,6 +234,11 @@ impl PopulatedMesh {
 
     pub(super) async fn kill_node(&mut self, name: &str) {
         self.nodes.remove(name).unwrap().kill().await;
+    }
+
+    pub(super) fn step_clock(&mut self, name: &str, seconds: i64) {
+        let (_, skew_seconds) = self.clocks.get_mut(name).unwrap();
+        *skew_seconds += seconds;
     }
 
     /// The seconds since the start.
@@ -272,34 +280,28 @@ impl PopulatedMesh {
                 let text = (first..numbers.end.min(first + MAX_BATCH_LINES))
                     .map(numbered_line)
                     .collect();
-                self.accept_text(index, text, 0).await;
+                self.accept_text(index, text).await;
             }
             self.unread_by_site[index].push_back(UnreadLines { second, numbers });
         }
     }
 
-    /// Commits `text`, whose lines are stored with this `timestamp`, at a site.
-    pub(super) async fn accept_text(&self, site: usize, text: String, timestamp: i64) {
+    /// Commits `text` at a site.
+    pub(super) async fn accept_text(&self, site: usize, text: String) {
         let name = site_name(site);
-        let now: WallTime = self.hosts[&name].clock.now();
-        let batch = RawBatch {
-            lines: text.lines().count().try_into().unwrap(),
-            raw: text.into_bytes(),
-            accepted_at: TimeRange::from_instant(now),
-            timestamps: (timestamp, timestamp),
-            ..RawBatch::default()
-        };
+        let batch =
+            RawBatch::from_content(text.into_bytes(), TimeRange::from_instant(self.hosts[&name].clock.now()));
         self.nodes[&name].spool.write(batch.seal(0)).await.unwrap();
     }
 
     async fn advance_to_next_second(&mut self) {
         let second = self.second() + 1;
         sleep_until(self.started_at + SECOND * second).await;
-        for (now_ms, skew_seconds) in &self.clocks {
+        for (now_ms, skew_seconds) in self.clocks.values() {
             now_ms.store(START_TIME_MS + 1000 * (i64::from(second) + skew_seconds), Ordering::Relaxed);
         }
 
-        for node in self.nodes.values_mut() {
+        for node in self.nodes.values_mut().filter(|node| !node.process.is_closed()) {
             node.spool.tick().await.unwrap();
             if second % 10 == 1 {
                 node.updater.update().await;

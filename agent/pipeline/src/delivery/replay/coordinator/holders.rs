@@ -189,7 +189,7 @@ impl ReplayCoordinator {
         }
     }
 
-    /// The replays whose own copies are waiting for evidence of a restart.
+    /// The replays that are waiting for evidence of a restart.
     pub(in crate::delivery::replay) fn evidence_requests(&self) -> Vec<EvidenceRequest> {
         let mut requests = Vec::new();
         for replay in self.state.replays.iter().filter(|replay| replay.awaits_evidence) {
@@ -216,14 +216,15 @@ impl ReplayCoordinator {
         requests
     }
 
-    /// Lets the own copies of replay `id` go ahead if the server `has_restarted`, and otherwise does without them.
+    /// Unless the server `has_restarted`, replay `id` stays a precaution, and does without a competing consumer's own copies.
     pub(in crate::delivery::replay) fn on_evidence(&mut self, id: u32, has_restarted: bool) {
         let Some(replay) = self.state.replays.iter_mut().find(|replay| replay.id == id) else {
             return;
         };
         replay.awaits_evidence = false;
+        replay.is_precaution = !has_restarted;
         self.needs_saving = true;
-        if has_restarted {
+        if has_restarted || !self.plan.has_competitors || !replay.has_source(&self.plan.node) {
             return;
         }
 

@@ -157,7 +157,10 @@ impl ReplayManager {
         let cause = ContactBreakCause::ConnectionLost;
         self.update_coordinator(|coordinator| coordinator.record_break(link, server, cause, clock.now()));
         if self.has_break_awaiting_replay() {
-            self.break_recorded.notify_one();
+            // The sources keep the pace of the first request that they get, so the probe goes first.
+            if self.coordinator.lock().evidence_requests().is_empty() {
+                self.break_recorded.notify_one();
+            }
             self.evidence_needed.notify_one();
         }
     }

@@ -71,6 +71,7 @@ impl ReplayManager {
                 Some((replay, has_restarted)) = probes.next() => {
                     probed_replays.remove(&replay);
                     self.update_coordinator(|coordinator| coordinator.on_evidence(replay, has_restarted));
+                    self.break_recorded.notify_one();
                 }
                 _ = timeout(TICK_INTERVAL, self.evidence_needed.notified()) => {}
             }

@@ -47,7 +47,7 @@ pub(super) struct Correction {
     stored_lines: Vec<(BatchRowId, ReplayCopy)>,
     first_round: Round,
     round: Round,
-    cursor: BatchCursor,
+    pub(super) cursor: BatchCursor,
     values: LastValues,
     pub(super) unsent_slices: VecDeque<UnsentCopies>,
     /// The start of the latest round that has sent its lines.

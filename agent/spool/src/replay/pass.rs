@@ -48,6 +48,8 @@ pub(super) struct ReplayPass {
     requests: Vec<(QueuedReplay, Option<NamePattern>)>,
     sequence: ReplaySeqAllocator,
     pub(super) cursor: BatchCursor,
+    /// The batch after the originals of the delivered slices.
+    first_unreplayed_batch: BatchRowId,
     /// The selected lines after the cursor.
     unread_lines: u64,
     /// The first and the last of the batches that were delivered late, or that this pass has sent again.
@@ -77,12 +79,16 @@ impl ReplayPass {
         let with_pattern =
             |request: &QueuedReplay| (request.clone(), request.selection.parse_pattern().unwrap_or_default());
         let replays = requests.iter().filter(|request| !request.is_correction());
-        let first_batch = replays.map(|request| request.first_batch).min();
+        let first_batch = replays
+            .map(|request| request.first_batch)
+            .min()
+            .unwrap_or(BatchRowId::MAX);
 
         let mut pass = Self {
             requests: requests.iter().map(with_pattern).collect(),
             sequence: ReplaySeqAllocator::for_database(&spool.db, requests[0].selection.database)?,
-            cursor: BatchCursor::new(spool.links[link].id, first_batch.unwrap_or(BatchRowId::MAX)),
+            cursor: BatchCursor::new(spool.links[link].id, first_batch),
+            first_unreplayed_batch: first_batch,
             unread_lines: requests.iter().map(|request| request.lines).sum(),
             late_batches: None,
             correction: None,
@@ -128,12 +134,12 @@ impl ReplayPass {
         self.unread_lines = 0;
     }
 
-    /// The first selected batch that is not known to be delivered again.
+    /// The first batch that has yet to be delivered again, or read for the correction.
     pub(super) fn first_needed_batch(&self) -> BatchRowId {
-        self.slice
-            .originals
-            .first()
-            .map_or(self.cursor.next_batch, |original| original.batch)
+        match &self.correction {
+            Some((correction, _)) => correction.cursor.next_batch,
+            None => self.first_unreplayed_batch,
+        }
     }
 
     /// Set once the selected lines and their correction are delivered, although newer lines may need further rounds.
@@ -379,7 +385,9 @@ impl ReplayPass {
             })?;
         }
 
-        self.slice = SliceProgress::default();
+        if let Some(last) = std::mem::take(&mut self.slice).originals.last() {
+            self.first_unreplayed_batch = last.batch.next();
+        }
         Ok(PassStep::Advanced)
     }
 

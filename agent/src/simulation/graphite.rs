@@ -38,12 +38,13 @@ pub(super) fn numbered_line(number: usize) -> String {
     format!("sim.{number:07}.some.hosts.with.a.name.of.usual.length 1 1700000000\n")
 }
 
-/// A sample of one of a site's hundred series. Its timestamp contains the line number.
+/// A sample of one of a site's hundred series. Its timestamp contains the line number, and so passes an hour every few
+/// seconds. The value of a series is constant, which spares it a correction for each of those hours.
 pub(super) fn site_sample(site: usize, number: usize) -> String {
     format!(
         "sim.site{site}.host{:02}.with.a.name.of.the.usual.length {:03} 169{number:07}\n",
         number % 100,
-        number % 97
+        number % 100 % 97
     )
 }
 

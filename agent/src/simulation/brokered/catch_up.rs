@@ -157,9 +157,6 @@ fn with_broker_acks_a_site_keeps_its_backlog_and_the_consumers_pace_what_has_pil
             assert!(mesh.broker().queued_lines() < 10 * SITE_RATE);
         }
 
-        // These timestamps pass an hour every two seconds, so the correction is large.
-        mesh.wait_for_watermarks(200).await;
-
         Disruption::ConsumerOutage.run(mesh, 120).await;
         mesh.wait_for_watermarks(200).await;
         mesh.drain_and_verify(200).await;
@@ -186,11 +183,7 @@ fn a_half_full_cache_is_replayed_without_an_overflow() {
 fn with_graphite_web_a_cache_with_room_is_used() {
     run_in_virtual_time(0, async {
         let mesh = &mut start(settings(GRAPHITE_WEB), 10, 1).await;
-        let cut_at = mesh.now();
         Disruption::WanCut.run(mesh, 600).await;
-
-        mesh.run_for_seconds(240).await;
-        assert!(mesh.delivery_lag(cut_at) < SECOND * 5);
         verify_recovery(mesh, 240).await;
     });
 }

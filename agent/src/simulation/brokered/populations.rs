@@ -368,7 +368,9 @@ fn replays_do_not_pile_up_if_graphite_keeps_breaking() {
                 check.inject(Fault::GraphiteKilled, 1).await;
                 check.run_for_seconds(interval).await;
             }
-            check.wait_for_replays(12).await;
+
+            // Two replays of up to four windows each remain, at half of the usual rate.
+            check.wait_for_replays(16).await;
             check.assert_safe_within(60);
         });
     }

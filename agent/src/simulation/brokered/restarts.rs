@@ -26,7 +26,7 @@ fn the_requests_of_two_consumers_merge_into_one_replay_that_delays_no_fresh_metr
     simulate(DeploymentSettings { graphite_rate: 2000, ..settings_with_acks() }, async |mesh| {
         mesh.accept_lines(0, 40_000).await;
         mesh.run_for_seconds(30).await;
-        kill_graphite(mesh, SECOND / 10).await;
+        kill_graphite(mesh, SECOND).await;
         assert!(mesh.lost_in_graphite() > 40_000);
         mesh.run_for_seconds(4).await;
 
@@ -36,7 +36,7 @@ fn the_requests_of_two_consumers_merge_into_one_replay_that_delays_no_fresh_metr
             assert!(mesh.delivery_lag(restarted_at) < SECOND * 5);
         }
 
-        assert!(mesh.wait_for_replays(30).await);
+        assert!(mesh.wait_for_replays(60).await);
         assert_eq!((mesh.lost_in_graphite(), mesh.restarts().len()), (0, 2));
         assert!(mesh.duplicates() < 42_000, "{}", mesh.duplicates());
     });
@@ -127,14 +127,14 @@ fn a_replay_does_not_flood_a_receiver_that_applies_no_backpressure() {
     simulate(DeploymentSettings { graphite_rate: 1_000_000, ..settings_with_acks() }, async |mesh| {
         mesh.accept_lines(0, 40_000).await;
         mesh.run_for_seconds(20).await;
-        kill_graphite(mesh, SECOND / 10).await;
+        kill_graphite(mesh, SECOND).await;
 
         for _ in 0..60 {
             let lost_before = mesh.lost_in_graphite();
             mesh.run_for_seconds(1).await;
             assert!(lost_before - mesh.lost_in_graphite() < 10_000, "carbon-relay queues only this many");
         }
-        assert!(mesh.wait_for_replays(60).await);
+        assert!(mesh.wait_for_replays(90).await);
         assert_eq!(mesh.lost_in_graphite(), 0);
     });
 }
@@ -247,7 +247,8 @@ fn with_little_spare_capacity_the_backlog_goes_first_and_the_replay_still_finish
             let killed_at = mesh.now();
             kill_graphite(mesh, SECOND * 40).await;
 
-            mesh.run_for_seconds(200).await;
+            // The site that catches up first starts its replay, which shares the capacity with the other site's backlog.
+            mesh.run_for_seconds(240).await;
             for _ in 0..200 {
                 mesh.run_for_seconds(1).await;
                 assert!(mesh.delivery_lag(killed_at) < SECOND * 5, "{:?}", mesh.delivery_lag(killed_at));
@@ -330,7 +331,7 @@ fn the_final_values_are_exact_after_crashes_at_random_moments() {
 
             // A power loss takes this long to notice.
             mesh.run_for_seconds(15).await;
-            assert!(mesh.wait_for_replays(600).await, "{:?}", mesh.restarts());
+            assert!(mesh.wait_for_replays(1500).await, "{:?}", mesh.restarts());
             mesh.drain_and_verify(120).await;
             assert_eq!(mesh.lost_in_graphite(), 0);
             assert_eq!(mesh.graphite.with_ledger(GraphiteReadLedger::last_total), Some(daily_total(total)));

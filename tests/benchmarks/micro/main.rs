@@ -20,6 +20,7 @@
 //! - **commit**, **lease**, **confirm**: commits 32 such batches in one transaction, leases them, or confirms
 //!   them in one transaction. There is no checkpoint in any of them. Wall time includes the fsync,
 //!   instructions do not.
+//! - **catch-up**: hands those 32 batches to a link as a backlog that a fresh line has overtaken.
 //! - **encode-plain**, **encode-zstd**: encodes those 32 batches as a link sends them, decompressed or as
 //!   they are stored.
 //! - **lease-fresh**, **encode-plain-fresh**: does the same for a link that keeps up, with batches that are

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use forwarder::Clock;
 use metrics::NodeMetrics;
 use spool::{
-    DeliveryOutcome, LeasedBatch, LinkIndex, LinkSet, RawBatch, SealedBatch, Spool, SpoolConfig, SpoolHandle,
-    SpoolLinkConfig, SpoolQueueConfig, SpoolThread,
+    DeliveryOutcome, LateDataPolicy, LeasedBatch, LinkIndex, LinkSet, RawBatch, SealedBatch, Spool,
+    SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig, SpoolThread,
 };
 use tempfile::TempDir;
 use topology::model::OverflowPolicy;
@@ -90,6 +90,23 @@ impl SpoolFixture {
 /// value keeps the handle open.
 pub(crate) fn handle_without_thread() -> (SpoolHandle, (SpoolThread, TempDir)) {
     let (spool, dir) = open_spool();
+    create_handle(spool, dir)
+}
+
+/// The same for a link with two lanes, which has found one transaction of batches in its file.
+pub(crate) fn handle_with_backlog() -> (SpoolHandle, (SpoolThread, TempDir)) {
+    let mut store = SpoolFixture::warmed_up();
+    store.commit();
+    let SpoolFixture { spool, _dir: dir, .. } = store;
+    drop(spool);
+
+    let mut config = spool_config(&dir);
+    config.links[0].fresh_first = true;
+    config.links[0].late_data = LateDataPolicy::Correct;
+    create_handle(Spool::open(config, Clock::system().now()).expect("a spool"), dir)
+}
+
+fn create_handle(spool: Spool, dir: TempDir) -> (SpoolHandle, (SpoolThread, TempDir)) {
     let (handle, thread) = SpoolHandle::new(
         spool,
         pipeline::count_commits_in(&Arc::new(NodeMetrics::new().expect("metrics"))),
@@ -115,7 +132,11 @@ pub(crate) fn line_count(leased: &LeasedBatch) -> usize {
 
 fn open_spool() -> (Spool, TempDir) {
     let dir = tempfile::tempdir().expect("a folder");
-    let config = SpoolConfig {
+    (Spool::open(spool_config(&dir), Clock::system().now()).expect("a spool"), dir)
+}
+
+fn spool_config(dir: &TempDir) -> SpoolConfig {
+    SpoolConfig {
         dir: dir.path().to_owned(),
         node: "micro".to_owned(),
         queues: vec![SpoolQueueConfig { name: QUEUE.to_owned(), reject_at_bytes: None }],
@@ -126,9 +147,7 @@ fn open_spool() -> (Spool, TempDir) {
         max_size_bytes: Some(64 << 20),
         when_full: OverflowPolicy::Refuse,
         is_from_spool_file: false,
-    };
-
-    (Spool::open(config, Clock::system().now()).expect("a spool"), dir)
+    }
 }
 
 #[cfg(test)]

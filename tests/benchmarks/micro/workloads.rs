@@ -4,13 +4,14 @@ use std::fmt;
 use std::hint::black_box;
 use std::sync::Arc;
 
-use forwarder::{Clock, Epoch, wire};
+use forwarder::{Clock, Epoch, Lane, Source as _, TimeRange, wire};
 use futures_util::FutureExt as _;
 use inputs::stomp::StompServerSettings;
 use inputs::stomp::probe::InMemoryStompSession;
 use line::{InputKind, LineSenderIdentity, ValidatedLines, validate_lines};
 use metrics::NodeMetrics;
 use pipeline::ingest::{DEFAULT_QUEUE, Intake, LineRouter, NodeMetricRules};
+use spool::{LinkIndex, RawBatch, SpoolSource};
 use topology::Topology;
 use topology::model::LinkEncoding;
 
@@ -32,7 +33,7 @@ const STORED_LINES: usize = BATCHES_PER_TRANSACTION * BATCH_LINES;
 /// Less than a full batch.
 const INTAKE_LINES: usize = 900;
 
-pub(crate) const WORKLOADS: [Workload; 19] = [
+pub(crate) const WORKLOADS: [Workload; 20] = [
     workload("check-usual", BATCH_LINES, || prepare_validation(lines::canonical_lines(BATCH_LINES))),
     workload("check-odd", BATCH_LINES, || prepare_validation(lines::unusual_lines(BATCH_LINES))),
     workload("rules-idle", BATCH_LINES, || prepare_rules("{ drop: none.** }")),
@@ -58,6 +59,7 @@ pub(crate) const WORKLOADS: [Workload; 19] = [
         prepare_encode(LinkEncoding::Zstd, SpoolFixture::commit_uncached)
     }),
     workload("confirm", STORED_LINES, prepare_confirm),
+    workload("catch-up", STORED_LINES, prepare_catch_up),
 ];
 
 const fn workload(name: &'static str, lines: usize, prepare: fn() -> MeasuredWork) -> Workload {
@@ -218,5 +220,41 @@ fn prepare_confirm() -> MeasuredWork {
     Box::new(move || {
         store.confirm(&leased);
         leased.iter().map(spool_fixture::line_count).sum()
+    })
+}
+
+/// A fresh line overtakes the backlog, whose batches then go to a source as they do in a running agent.
+fn prepare_catch_up() -> MeasuredWork {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
+    let runtime = runtime.expect("a runtime");
+    let (spool, (thread, dir)) = runtime.block_on(async { spool_fixture::handle_with_backlog() });
+    let tasks = tokio::task::LocalSet::new();
+    tasks.spawn_local(thread.run_as_task());
+
+    let fresh_lease = tasks.block_on(&runtime, async {
+        let batch = RawBatch::from_content(b"total 250 0\n".to_vec(), TimeRange::default());
+        spool.write(batch.seal(0)).await.expect("the commit");
+        SpoolSource::new(spool.clone(), LinkIndex::FIRST, Lane::Fresh)
+            .lease()
+            .await
+            .expect("the fresh line")
+    });
+
+    let mut source = SpoolSource::new(spool, LinkIndex::FIRST, Lane::Backlog);
+    let mut leases = Vec::new();
+    Box::new(move || {
+        let _guards = (&dir, &fresh_lease);
+        tasks.block_on(&runtime, async {
+            for _ in 0..BATCHES_PER_TRANSACTION {
+                leases.push(source.lease().await.expect("the backlog"));
+            }
+        });
+        leases
+            .iter()
+            .map(|lease| usize::try_from(lease.batch().line_count()).expect("few"))
+            .sum()
     })
 }

@@ -15,7 +15,6 @@ pub mod endpoints;
 #[path = "../../tests/fuzz/forwarder/mod.rs"]
 pub mod fuzz;
 pub mod http;
-pub mod humanize;
 pub mod link_error;
 pub mod log_throttle;
 pub mod pace;

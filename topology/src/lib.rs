@@ -18,6 +18,7 @@
 //! - [`catch_up`] chooses how fast each link may send a backlog.
 //! - [`starter`] generates a starter topology. The `convert` crate generates one from a Graphite relay configuration.
 //! - [`text`] handles text encodings and invisible characters. The other crates also use it for their files and inputs.
+//! - [`humanize`] formats counts and shell commands for the messages of all crates.
 //!
 //! The crate is pure: it opens no sockets, does not use tokio, and reads no file but the topology. It does
 //! not know whether a directory exists, a host resolves or a port is free.
@@ -66,6 +67,7 @@ pub mod exporter_label;
 pub mod flows;
 pub mod graph;
 mod groups;
+pub mod humanize;
 mod invisible;
 pub mod label_name;
 mod login_warnings;

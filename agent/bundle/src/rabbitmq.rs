@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use forwarder::humanize::ShellWord;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use topology::Mesh;
+use topology::humanize::ShellWord;
 use topology::model::Broker;
 
 use self::permissions::BrokerUsage;

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use anyhow::Result;
-use forwarder::humanize::ShellWord;
 use topology::Mesh;
 use topology::flows::OutboundServerSettings;
+use topology::humanize::ShellWord;
 use topology::model::is_loopback;
 
 use super::needs::machine;

@@ -9,13 +9,13 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::humanize::to_metric_path_segment;
 use forwarder::{Clock, WallTime};
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
 use spool::{SpoolHandle, SpoolLinkReport, SpoolReport, SpoolReportSkewCorrector};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_util::sync::CancellationToken;
+use topology::humanize::to_metric_path_segment;
 use topology::model::self_metric_prefix;
 
 use crate::delivery::watermark::WatermarkTracker;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::DatabaseTag;
-use forwarder::humanize::ShellWord;
+use topology::humanize::ShellWord;
 use topology::model::{HoldRetention, LinkFilter, OverflowPolicy, RingShard, ShardLinkName};
 
 use crate::ids::LinkIndex;

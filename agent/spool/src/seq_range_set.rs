@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use forwarder::Epoch;
-use forwarder::humanize::format_count;
 use forwarder::wire::{MAX_SEND_SEQ, SendSeq};
 use serde::{Deserialize, Serialize};
+use topology::humanize::format_count;
 
 /// Maximum number of ranges per epoch in text output.
 const MAX_DISPLAYED_RANGES: usize = 20;

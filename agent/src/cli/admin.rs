@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::pace::CatchUpLimit;
 use forwarder::{LinkState, WallTime};
 use pipeline::delivery::UnverifiedDeliveryReason;
@@ -15,6 +14,7 @@ use spool::{DropReason, LossEntry};
 use status::problems::{ProblemSubject, Severity, StatusProblem};
 use status::{NodeStatus, losses};
 use tokio::time::Instant;
+use topology::humanize::{ShellWord, format_count, format_thousands};
 use topology::model::is_same_or_parent_link;
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry, query_status_after_delay};

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use forwarder::humanize::{format_count, format_thousands};
+use comparison::{AuditFinding, AuditRecordsByNode, MeshAuditReconciler, origins_by_epoch};
 use pipeline::delivery::UnverifiedRange;
 use serde::Serialize;
 use spool::SeqRangeSet;
 use status::losses::format_unverified_range;
 use status::survey::fetch::NodeQueryTimeouts;
 use tokio::time::Instant;
+use topology::humanize::{format_count, format_thousands};
 use topology::model::Mesh;
 
 use crate::cli::escape::EscapedLine;
@@ -23,7 +24,6 @@ use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::{self, NodeQueryOptions, parse_timeout, parse_url_override};
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
-use comparison::{AuditFinding, AuditRecordsByNode, MeshAuditReconciler, origins_by_epoch};
 
 /// Response timeout for a reachable agent, which has to read one row per stored batch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

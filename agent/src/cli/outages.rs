@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
-use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use pipeline::delivery::{
     AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange,
@@ -23,6 +22,7 @@ use status::losses::{
 use status::sites::DeliveryGap;
 use status::{NodeStatus, OutageView};
 use topology::Topology;
+use topology::humanize::format_thousands;
 
 use crate::cli::local_node::{find_local_nodes, list_default_spool_dirs, node_dir};
 use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};

@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::humanize::{format_count, format_thousands};
 use pipeline::delivery::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use status::NodeStatus;
 use status::losses::format_date_time;
 use tokio::time::{Instant, sleep};
+use topology::humanize::{format_count, format_thousands};
 use topology::model::{AgentOrConsumer, is_same_or_parent_link};
 
 use crate::cli::control::{may_agent_be_running, query_agent_with_retry};

@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use clap::Subcommand;
-use forwarder::humanize::format_count;
 use forwarder::{Clock, WallTime};
 use spool::{DeadLetter, ReadOnlySpool};
+use topology::humanize::format_count;
 
-use crate::cli::CliError;
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::{PipeTolerantWriter, ignore_broken_pipe};
 use crate::cli::spool::change::{SpoolMoveArguments, SpoolRetryArguments};
@@ -25,7 +24,7 @@ use crate::cli::spool::discard::SpoolDiscardArguments;
 use crate::cli::spool::export::SpoolExportArguments;
 use crate::cli::spool::replay::SpoolReplayArguments;
 use crate::cli::spool::selector::SpoolSelectorArguments;
-use crate::cli::wrap;
+use crate::cli::{CliError, wrap};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SpoolSubcommand {

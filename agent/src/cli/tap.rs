@@ -4,12 +4,13 @@ use std::io::{self, BufRead, BufWriter, Read as _, Write};
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use forwarder::humanize::format_count;
 use forwarder::remote_write::{
     RemoteWriteItem, RemoteWriteParser, RemoteWriteSenderInfo, RemoteWriteVersion, is_remote_write_chunk,
 };
 use pipeline::ingest::TapRecordHeader;
-use topology::exporter_label::{sample::ShortestFloat, write_graphite_name};
+use topology::exporter_label::sample::ShortestFloat;
+use topology::exporter_label::write_graphite_name;
+use topology::humanize::format_count;
 use topology::model::NamePattern;
 
 use crate::cli::CliError;

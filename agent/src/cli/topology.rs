@@ -16,12 +16,11 @@ use std::sync::LazyLock;
 
 use ::topology::starter::is_packaged_example;
 use clap::{Args, Subcommand};
-use forwarder::humanize::format_count;
+use topology::humanize::format_count;
 
 use crate::cli::local_node::find_only_node;
 use crate::cli::pipe::PipeTolerantWriter;
-use crate::cli::wrap;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, load_topology, wrap};
 
 /// The file that `topology init --site` writes and `bundle create` reads.
 const WORKSTATION_FILE: &str = "./topology.yaml";

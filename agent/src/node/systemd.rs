@@ -5,9 +5,9 @@
 
 use std::os::fd::BorrowedFd;
 
-use forwarder::humanize::format_count;
 use sd_notify::NotifyState;
 use status::NodeStatus;
+use topology::humanize::format_count;
 
 /// The name of every stored descriptor. `packetboat@.service` also removes them by this name.
 const DESCRIPTOR_NAME: &str = "packetboat";

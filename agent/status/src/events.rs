@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use forwarder::WallTime;
-use forwarder::humanize::format_count;
 use pipeline::delivery::{AgentDowntime, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange};
 use serde::Serialize;
 use spool::{LossEntry, Outage, RejectedSamplesSummary};
+use topology::humanize::format_count;
 use topology::text::truncate;
 
 use crate::NodeStatus;

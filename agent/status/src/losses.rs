@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::{SteadyTime, WallTime};
 use jiff::Timestamp;
 use pipeline::delivery::UnverifiedRange;
 use spool::{DropReason, LossEntry};
+use topology::humanize::{ShellWord, format_thousands};
 
 /// The minimum interval between warnings about the same loss.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);

@@ -33,8 +33,8 @@ mod untrusted;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
-use forwarder::humanize::format_thousands;
 use forwarder::{RoundedDuration, WallTime};
+use topology::humanize::format_thousands;
 use topology::text::truncate;
 
 use crate::NodeStatus;

@@ -1,7 +1,7 @@
 //! Words the request to the owner of a broker that gets no bundle.
 
-use forwarder::humanize::ShellWord;
 use topology::Mesh;
+use topology::humanize::ShellWord;
 use topology::model::{Broker, BrokerAckMode};
 
 use super::permissions::BrokerUsage;

@@ -24,13 +24,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use forwarder::humanize::format_count;
 use forwarder::pace::{CacheFeedback, CatchUpPacer};
 use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use topology::catch_up::LinkToCarbon;
+use topology::humanize::format_count;
 use topology::model::GraphiteWebSettings;
 
 use self::controller::{CacheBudget, CacheTargets, LinkRate};

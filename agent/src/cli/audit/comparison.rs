@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use forwarder::WallTime;
-use forwarder::humanize::format_thousands;
 use serde::Serialize;
 use spool::{AuditRecords, SeqChunks, SeqRangeSet, SeqSetName, SeqsByEpoch};
+use topology::humanize::format_thousands;
 use topology::model::{Agent, Mesh, MeshGraph};
 
 /// The records of each reachable agent, by name.

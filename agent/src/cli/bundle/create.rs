@@ -7,13 +7,12 @@ use ::topology::Topology;
 use bundle::create::{CreateRequest, create};
 use bundle::report::{BundleKind, Change, Report, WrittenBundle};
 use forwarder::Clock;
-use forwarder::humanize::ShellWord;
+use topology::humanize::ShellWord;
 
 use crate::cli::escape::EscapedLine;
 use crate::cli::pipe::PipeTolerantWriter;
 use crate::cli::query::block_on;
-use crate::cli::wrap;
-use crate::cli::{CliError, load_topology};
+use crate::cli::{CliError, load_topology, wrap};
 
 const SECRETS_HELP: &str = "\
 Later runs reuse the credentials in DIR/secrets. To bring your own, put them there:

@@ -14,7 +14,6 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::humanize::{format_count, format_thousands};
 use rustix::process::geteuid;
 use spool::{
     BatchSelection, ChangedBatchTotals, ReadOnlySpool, Spool, SpoolChange, SpoolChangeAction, SpoolHandle,
@@ -23,6 +22,7 @@ use spool::{
 use status::losses::format_time_range;
 use tokio::runtime::Builder;
 use tokio::time::sleep;
+use topology::humanize::{format_count, format_thousands};
 
 use crate::cli::control::query_agent;
 use crate::cli::pipe::PipeTolerantWriter;

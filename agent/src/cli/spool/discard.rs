@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use forwarder::Clock;
-use forwarder::humanize::format_count;
 use spool::{BatchSelection, ChangedBatchTotals, SpoolChange, SpoolChangeAction};
+use topology::humanize::format_count;
 
 use super::change::{apply_via_agent_or_directly, describe_batches};
 use super::selector::SpoolSelectorArguments;

@@ -6,11 +6,11 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use forwarder::batch::name_and_timestamp;
-use forwarder::humanize::format_count;
 use forwarder::remote_write::LineConversionOmissions;
 use forwarder::{Clock, TimeRange, WallTime};
 use spool::{BatchInBackoff, ReadOnlySpool, SpoolChangeError, StoredBatch, StoredBatchFilter};
 use status::losses::format_date_time;
+use topology::humanize::format_count;
 use topology::model::NamePattern;
 
 use super::change::ensure_no_unacked_evicted;

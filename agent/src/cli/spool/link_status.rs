@@ -6,10 +6,10 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use forwarder::humanize::format_thousands;
 use forwarder::{Clock, RoundedDuration, WallTime};
 use spool::{ReadOnlySpool, SpoolLinkReport};
 use status::NodeStatus;
+use topology::humanize::format_thousands;
 
 use super::note_open_buckets;
 use crate::cli::CliError;

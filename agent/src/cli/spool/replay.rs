@@ -5,10 +5,10 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use forwarder::humanize::format_count;
 use forwarder::{Clock, TimeRange, WallTime};
 use spool::{BatchSelection, ReadOnlySpool, ReplayHorizon, ReplaySelection, SpoolChange, SpoolChangeAction};
 use status::losses::{format_date_time, format_time_range};
+use topology::humanize::format_count;
 use topology::model::NamePattern;
 
 use crate::cli::CliError;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use forwarder::WallTime;
-use forwarder::humanize::format_thousands;
 use serde::Serialize;
 use status::losses::format_date_time;
 use status::survey::overview::{HealthLevel, MeshNodeView, MeshOverview, NodeCondition};
 use status::{NodeKind, NodeStatus};
+use topology::humanize::format_thousands;
 
 use super::node_page::{format_seconds, site_backlog_cells, watermark_age_cell};
 use super::problems::format_problem_list;

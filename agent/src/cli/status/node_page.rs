@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_count, format_thousands};
 use forwarder::{LinkState, RoundedDuration, WallTime};
 use pipeline::delivery::{LATE_THRESHOLD, OWN_COPIES_BACKLOG};
 use pipeline::ingest::{CardinalityTallyView, MAX_RULES_SHOWN};
@@ -14,6 +13,7 @@ use status::next_hop::NextHopDetails;
 use status::peers::PeerView;
 use status::site_backlog::SiteBacklog;
 use status::{LinkStatusView, NodeKind, NodeStatus};
+use topology::humanize::{ShellWord, format_count, format_thousands};
 use topology::text::format_size;
 
 use super::problems::format_problem_list;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forwarder::humanize::ShellWord;
 use forwarder::{LinkState, WallTime};
+use topology::humanize::ShellWord;
 
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count, links};
 use crate::{LinkStatusView, NodeStatus};

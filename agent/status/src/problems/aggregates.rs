@@ -1,7 +1,7 @@
 //! Points that are missing from the results of aggregates.
 
-use forwarder::humanize::{ShellWord, format_count};
 use pipeline::ingest::{AggregationView, REPORT_DURATION, SkipReason, SkippedPointsView};
+use topology::humanize::{ShellWord, format_count};
 use topology::text::format_size;
 
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use forwarder::humanize::format_thousands;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, RoundedDuration, WallTime};
 use spool::SpoolLinkReport;
+use topology::humanize::format_thousands;
 
 use super::acks::diagnose_overdue_acks;
 use super::catch_up::append_pace;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use access::clients::client_errors::{ClientErrorKind, ClientErrorView, MAX_ERROR_HISTORIES};
-use forwarder::humanize::{ShellWord, format_thousands};
 use line::{InputKind, RejectionReason};
+use topology::humanize::{ShellWord, format_thousands};
 
 use super::links::has_just_reconnected;
 use super::{

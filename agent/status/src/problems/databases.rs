@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_thousands};
 use forwarder::sink::prometheus::SampleRejectionReason;
 use spool::{DropReason, RejectedSamplesSummary, SpoolLinkReport};
+use topology::humanize::{ShellWord, format_thousands};
 
 use super::spool::SECONDS_PER_HOUR;
 use super::{

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use forwarder::RoundedDuration;
-use forwarder::humanize::format_count;
 use pipeline::delivery::BacklogLimit;
+use topology::humanize::format_count;
 
 use super::{
     Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem, replace_backticks,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use forwarder::humanize::ShellWord;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
 use pipeline::delivery::{
@@ -10,6 +9,7 @@ use pipeline::delivery::{
     ReplayRequestProgress, ReplaySourceState, RestartRecoveryState, STALE_COUNTER_THRESHOLD,
     ShortReplayWindow,
 };
+use topology::humanize::ShellWord;
 
 use super::catch_up::append_pace;
 use super::spool::LOSS_DISPLAY_DURATION;

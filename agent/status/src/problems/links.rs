@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use forwarder::humanize::ShellWord;
 use forwarder::link_error::{BrokerErrorKind, LinkErrorKind};
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::SpoolLinkReport;
+use topology::humanize::ShellWord;
 use topology::model::BacklogId;
 
 use super::backlog::{

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use access::clients::send_pattern::AnomalousProducer;
 use forwarder::ClockOffset;
-use forwarder::humanize::{ShellWord, format_thousands};
 use line::InputKind;
 use pipeline::ingest::CardinalityTallyView;
+use topology::humanize::{ShellWord, format_thousands};
 
 use super::node::format_clock_offset;
 use super::{

@@ -1,7 +1,7 @@
 //! Problems with `verify_senders`: publishers that exceed their permissions, and brokers that cannot verify them.
 
 use access::clients::client_errors::{ClientErrorView, ForbiddenSender, SenderRejectionReason};
-use forwarder::humanize::ShellWord;
+use topology::humanize::ShellWord;
 
 use super::spool::LOSS_DISPLAY_DURATION;
 use super::{Component, ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, replace_backticks};

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forwarder::humanize::{ShellWord, format_count};
 use forwarder::{LinkState, RoundedDuration};
 use spool::{DropReason, LossEntry};
+use topology::humanize::{ShellWord, format_count};
 use topology::text::format_size;
 
 use super::{Component, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem};

@@ -1,6 +1,6 @@
 //! The running topology differs from the file on disk, or from the peers' topologies.
 
-use forwarder::humanize::ShellWord;
+use topology::humanize::ShellWord;
 
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_name_list, replace_backticks};
 use crate::NodeStatus;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use forwarder::WallTime;
-use forwarder::humanize::to_metric_path_segment;
+use topology::humanize::to_metric_path_segment;
 use topology::model::InboundFeed;
 
 use super::feed::FeedWatermarkState;

@@ -8,10 +8,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::humanize::format_count;
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::DeletedUnackedMetrics;
+use topology::humanize::format_count;
 
 /// Maximum number of spools tracked per sender.
 const MAX_SPOOLS_PER_SENDER: usize = 8;

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use ::topology::Mesh;
-use ::topology::model::self_metric_prefix;
-use ::topology::model::{AgentOrConsumer, NodeSettingsRef};
-use forwarder::humanize::format_count;
+use ::topology::model::{AgentOrConsumer, NodeSettingsRef, self_metric_prefix};
 use spool::{ReadOnlySpool, SpoolOpenError, StoredBatchFilter};
+use topology::humanize::format_count;
 
 use super::output::report;
 use crate::cli::control::may_agent_be_running;

@@ -1,6 +1,6 @@
 //! Draws the mesh: its links, a table of its nodes, the backlog of us-east, and the log.
 
-use forwarder::humanize::{format_count, format_thousands};
+use topology::humanize::{format_count, format_thousands};
 use topology::text::format_size;
 
 use super::view::DemoScreenState;

@@ -6,7 +6,7 @@ use std::path::Path;
 use ::topology::Mesh;
 use ::topology::flows::OutboundServerSettings;
 use ::topology::model::ListenProtocol;
-use forwarder::humanize::ShellWord;
+use topology::humanize::ShellWord;
 
 use crate::cli::DEFAULT_TOPOLOGY_FILE;
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use ::topology::Mesh;
 use ::topology::plan::{PlannedChange, TopologyChangeEffect};
 use anyhow::Result;
-use forwarder::humanize::format_count;
 use pipeline::links::AgentBacklogs;
 use spool::ReadOnlySpool;
+use topology::humanize::format_count;
 
 use crate::cli::control::may_agent_be_running;
 use crate::cli::escape::EscapedLine;

@@ -7,11 +7,11 @@ use ::topology::plan::{SpoolLimitBound, TightenedLimit, TopologyChangeEffect};
 use ::topology::text::format_size;
 use anyhow::Result;
 use forwarder::WallTime;
-use forwarder::humanize::format_thousands;
 use spool::{
     BatchSelection, BatchTotals, ReadOnlySpool, ReplaySelection, SpoolChange, SpoolChangeAction, SpoolLimits,
     SpoolLinkReport, SpoolOpenError, SpoolUsage,
 };
+use topology::humanize::format_thousands;
 use topology::text::pluralize;
 
 /// Describes the effect of `limit` on the current contents of its spool. Returns `None` if the spool is not local.

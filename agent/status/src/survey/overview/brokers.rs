@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forwarder::humanize::format_thousands;
 use forwarder::{LinkState, WallTime};
+use topology::humanize::format_thousands;
 use topology::model::{BrokerToSurvey, PRIVATE_QUEUE_PREFIX, RosterMember};
 use topology::text::truncate;
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::path::Path;
 
-use topology::text::pluralize;
+use crate::text::pluralize;
 
 /// Formats a number with thousands separators.
 pub fn format_thousands(number: u64) -> String {

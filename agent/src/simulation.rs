@@ -92,7 +92,7 @@ fn run_in_virtual_time<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
         .unwrap();
     // Seed the reconnect jitter.
     fastrand::seed(seed);
-    pipeline::state_file::run_inline_on_this_thread();
+    files::state_file::run_inline_on_this_thread();
 
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let _log = std::env::var_os("PACKETBOAT_SEED").map(|_| log_in_virtual_time());

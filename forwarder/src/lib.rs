@@ -8,7 +8,6 @@ pub mod batch;
 mod clock;
 pub mod connect;
 mod database_tag;
-pub mod durable_file;
 mod duration;
 pub mod endpoints;
 #[cfg(any(fuzzing, clippy))]

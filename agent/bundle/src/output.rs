@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use forwarder::durable_file::FileReplacement;
+use files::durable_file::FileReplacement;
 use rustix::process::geteuid;
 
 /// The subdirectory that keeps the CA and all credentials between runs.

@@ -22,7 +22,6 @@ pub mod ingest;
 pub mod links;
 pub mod peers;
 mod self_metrics;
-pub mod state_file;
 
 pub use self::blocking::block_in_place_if;
 pub use self::commit_metrics::count_commits_in;

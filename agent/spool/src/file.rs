@@ -14,8 +14,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use files::durable_file::fsync;
 use forwarder::WallTime;
-use forwarder::durable_file::fsync;
 use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 use rustix::io::Errno;

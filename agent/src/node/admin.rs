@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
+use files::state_file;
 use forwarder::{LinkState, LinkWatch, WallTime};
-use pipeline::state_file;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::watch;

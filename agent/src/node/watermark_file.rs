@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use files::state_file;
 use forwarder::WallTime;
 use pipeline::delivery::SavedWatermarkState;
-use pipeline::state_file;
 use serde::Serialize;
 use status::sites::SavedSiteHistory;
 

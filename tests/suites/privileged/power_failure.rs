@@ -310,10 +310,10 @@ fn a_power_cut_loses_a_file_without_an_fsync() {
         let write = |name| {
             let mut file = File::create(disk.path().join(name))?;
             file.write_all(b"some text")?;
-            forwarder::durable_file::fsync(&file)
+            files::durable_file::fsync(&file)
         };
         write("synced").unwrap();
-        forwarder::durable_file::fsync(&File::open(disk.path()).unwrap()).unwrap();
+        files::durable_file::fsync(&File::open(disk.path()).unwrap()).unwrap();
 
         disk.image.cut_power_after(0, WriteCacheLoss::All, 0);
         assert!(write("unsynced").is_err(), "{file_system:?}");
@@ -334,12 +334,12 @@ fn a_power_cut_forgets_none_half_or_all_of_the_unflushed_blocks() {
         let mut blocks = vec![b'o'; 100 * BLOCK_BYTES];
         image.cut_power_after(1, forget, 7);
         file.write_all_at(&blocks, 0).unwrap();
-        forwarder::durable_file::fsync(&file).unwrap();
+        files::durable_file::fsync(&file).unwrap();
 
         blocks.fill(b'n');
         file.write_all_at(&blocks, 0).unwrap();
         assert!(image.has_power());
-        assert!(forwarder::durable_file::fsync(&file).is_err());
+        assert!(files::durable_file::fsync(&file).is_err());
         assert!(!image.has_power());
 
         image.restore();

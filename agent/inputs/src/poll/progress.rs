@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use files::state_file;
 use forwarder::WallTime;
-use pipeline::state_file;
 use sha2::{Digest as _, Sha256};
 
 /// One target's file. Its modification time is the scheduled time of the latest poll, and it contains the poller's state.

@@ -10,7 +10,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use forwarder::durable_file::fsync;
+use files::durable_file::fsync;
 use rustix::fs::{Advice, fadvise};
 
 use super::is_out_of_space;

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use forwarder::durable_file::fsync;
+use files::durable_file::fsync;
 
 use crate::sqlite::{PAGE_BYTES, PAGE_LEN};
 

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use files::durable_file::FileReplacement;
 use forwarder::WallTime;
-use forwarder::durable_file::FileReplacement;
 
 use super::ReplayCounters;
 use super::late_data::Delay;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
-use forwarder::durable_file::FileReplacement;
+use files::durable_file::FileReplacement;
 
 /// World-readable, because these files contain no secrets and are read by programs running as other users.
 const DEFAULT_FILE_MODE: u32 = 0o644;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use pipeline::state_file;
+use files::state_file;
 use tokio::sync::Mutex;
 
 const FILE_NAME: &str = "munin.json";

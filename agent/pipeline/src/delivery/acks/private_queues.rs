@@ -6,9 +6,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use files::state_file;
 use tokio::sync::Mutex;
-
-use crate::state_file;
 
 const FILE_NAME: &str = "private-queues-1.json";
 

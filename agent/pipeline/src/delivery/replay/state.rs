@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use files::state_file;
 use forwarder::{DatabaseTag, LogThrottle, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -12,7 +13,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::ReplayManager;
 use super::message::is_zero;
-use crate::state_file;
 
 /// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
 const STATE_FILE: &str = "restarts.json";

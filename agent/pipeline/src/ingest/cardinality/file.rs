@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use files::state_file;
 use forwarder::ClockReading;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::known_series::KnownSeriesSet;
 use super::{CardinalityTracker, LEARNING_PERIOD};
-use crate::state_file;
 
 const FILE_NAME: &str = "series.bin";
 /// How often new series are saved. A crash loses the series added since the last save.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use forwarder::durable_file::FileReplacement;
+use files::durable_file::FileReplacement;
 use rustix::process::{getegid, geteuid};
 
 /// The user and group that the units run as.
@@ -146,7 +146,7 @@ impl FileVersion {
         file.set_permissions(Permissions::from_mode(self.mode))?;
 
         // Some file systems report a full disk only when they sync.
-        forwarder::durable_file::fsync(file)?;
+        files::durable_file::fsync(file)?;
         Ok(replacement)
     }
 }
@@ -159,7 +159,7 @@ fn create_public_dir(dir: &Path) -> io::Result<()> {
         create_public_dir(parent)?;
         fs::create_dir(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(DIRECTORY_MODE))?;
-        forwarder::durable_file::sync_parent_directory(dir)?;
+        files::durable_file::sync_parent_directory(dir)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::crc::crc32c;
+use forwarder::crc::crc32c;
 
 /// The default permissions of a new file, before the umask.
 const DEFAULT_MODE: u32 = 0o666;

@@ -6,10 +6,11 @@ use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use forwarder::WallTime;
-use forwarder::durable_file::FileReplacement;
+
+use crate::durable_file::{FileReplacement, sync_parent_directory};
 
 thread_local! {
-    static RUNS_INLINE: Cell<bool> = const { Cell::new(cfg!(test)) };
+    static RUNS_INLINE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Makes the current thread do its own file I/O. Another thread would make a simulation depend on more than its seed.
@@ -29,7 +30,7 @@ pub async fn replace_atomically(path: &Path, content: Vec<u8>) -> io::Result<()>
 }
 
 /// Like [`replace_atomically`], for content that is generated part by part.
-pub(crate) async fn replace_atomically_in_parts(
+pub async fn replace_atomically_in_parts(
     path: &Path,
     parts: impl Iterator<Item = Vec<u8>> + Send + 'static,
 ) -> io::Result<()> {
@@ -47,7 +48,7 @@ pub(crate) async fn replace_atomically_in_parts(
 pub async fn remove(path: &Path) -> io::Result<()> {
     run_on_blocking_thread(path, |path| match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => forwarder::durable_file::sync_parent_directory(&path),
+        _ => sync_parent_directory(&path),
     })
     .await
 }

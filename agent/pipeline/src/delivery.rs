@@ -57,9 +57,9 @@ pub use self::watermark::{
     AgentDowntime, Arrivals, BacklogLimit, BacklogOutlook, ClockOffsets, CompetitorSnapshot,
     FEED_LAG_THRESHOLD, FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute,
     OriginArrivals, OriginOutlooks, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict,
-    OverdueMessages, ProcessedMessageQuery, SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason,
-    UnverifiedRange, WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan, WatermarkSnapshot,
-    WatermarkTracker, to_local_time,
+    OverdueMessages, ProcessedMessageQuery, REJECTED_SAMPLES_BACKLOG, SavedWatermarkState, SiteWatermark,
+    UnverifiedDeliveryReason, UnverifiedRange, WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan,
+    WatermarkSnapshot, WatermarkTracker, broker_queue_key, retry_backlog_name, to_local_time,
 };
 #[cfg(feature = "test-util")]
 pub use self::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};

@@ -16,5 +16,5 @@ mod validator;
 pub use self::backlog_sender::BacklogSendTask;
 pub use self::backlogs::{AgentBacklogs, BacklogRecipient};
 pub use self::collect::{CollectLinkConfig, CollectLinkTask};
-pub use self::consume::{ConsumerTask, consumer_backlog_names, consumer_outlet, consumer_spool_config};
+pub use self::consume::{ConsumerTask, consumer_backlog_names, consumer_spool_config};
 pub use self::failover::{FailoverConnector, StompDialer, TcpStompDialer};

@@ -11,7 +11,7 @@ use access::users::DeclaredPeers;
 use inputs::stomp;
 use pipeline::delivery::{NodeReplaySettings, WatermarkPlan};
 use pipeline::ingest::{AggregationSettings, LineRouter};
-use pipeline::links::{AgentBacklogs, consumer_outlet, consumer_spool_config};
+use pipeline::links::{AgentBacklogs, consumer_spool_config};
 use spool::SpoolConfig;
 use status::{NodeKind, monitor};
 use topology::catch_up::{CatchUpPlan, PaceSettings};
@@ -100,11 +100,7 @@ impl NodeSetup {
             jobs,
             paces: catch_up.paces,
             replay_plan: NodeReplaySettings::for_agent(&mesh, agent),
-            watermark_plan: Arc::new(WatermarkPlan::for_agent(
-                &mesh,
-                agent,
-                backlogs.watermark_outlets(&mesh, agent),
-            )),
+            watermark_plan: Arc::new(WatermarkPlan::for_agent(&mesh, agent)),
             router: backlogs.router.with_prefixes(agent.prefixes.clone()),
             mesh,
         })
@@ -144,7 +140,7 @@ impl NodeSetup {
             direct_endpoints: Vec::new(),
             is_demo: false,
             dir_override: None,
-            watermark_plan: Arc::new(WatermarkPlan::for_consumer(&mesh, name, consumer_outlet(&consumer))),
+            watermark_plan: Arc::new(WatermarkPlan::for_consumer(&mesh, &consumer)),
             spool: consumer_spool_config(&consumer, dir),
             replay_plan: NodeReplaySettings::for_consumer(&mesh, &consumer),
             jobs: carbon_jobs

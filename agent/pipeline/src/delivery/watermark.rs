@@ -27,6 +27,7 @@ mod duplicate_agents;
 mod feed;
 mod in_progress;
 pub(crate) mod message;
+mod outlets;
 mod outlook;
 mod plan;
 mod reader_spools;
@@ -61,9 +62,12 @@ use feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use in_progress::InProgressMessages;
 pub use message::{OriginWatermarks, WatermarkMessage};
 use message::{WatermarkClaim, advance_watermarks};
+pub use outlets::{
+    NodeEgressRoute, OutletNextHop, REJECTED_SAMPLES_BACKLOG, broker_queue_key, retry_backlog_name,
+};
 use outlook::{AgentContact, DatedOutlook, SiteRoute};
 pub use outlook::{BacklogLimit, BacklogOutlook, OriginOutlooks};
-pub use plan::{NodeEgressRoute, OutletNextHop, WatermarkPlan};
+pub use plan::WatermarkPlan;
 use reader_spools::ReaderSpoolLossDetector;
 pub(crate) use reader_spools::ReaderSpoolWatermark;
 use reconcile::BrokerReconciliationState;

@@ -5,10 +5,9 @@ use forwarder::DatabaseTag;
 use spool::{LateDataPolicy, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
     Agent, BacklogId, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
-    RosterDatabase,
 };
 
-use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
+use crate::delivery::broker_queue_key;
 use crate::ingest::route::{LineRouter, LinkFilter, RoutableLink};
 use crate::links::sequences;
 
@@ -21,27 +20,6 @@ pub struct BacklogDefinition {
     pub drained_by: BacklogRecipient,
     /// Its spool settings. Its name is the value of the `to` metric label.
     pub config: SpoolLinkConfig,
-}
-
-impl BacklogDefinition {
-    /// The kind of next hop that receives this backlog of `agent`.
-    fn outlet_destination(&self, agent: &Agent) -> OutletNextHop {
-        let BacklogRecipient::Link { link: link_index, destination } = &self.drained_by else {
-            return OutletNextHop::Node;
-        };
-        let link = &agent.forward[*link_index];
-
-        if let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref()) {
-            OutletNextHop::Database(database.name)
-        } else if link.upstream.is_broker() {
-            OutletNextHop::Broker {
-                queue: broker_queue_key(link, destination),
-                awaits_acks: self.config.awaits_acks,
-            }
-        } else {
-            OutletNextHop::Node
-        }
-    }
 }
 
 /// The component that drains a backlog.
@@ -139,21 +117,6 @@ impl AgentBacklogs {
         for backlog in &mut self.all {
             backlog.config.sequence = link_sequences[link_index(backlog)];
         }
-    }
-
-    /// The backlogs that lead to a database, or to a node that needs their watermarks.
-    pub fn watermark_outlets(&self, mesh: &NodeMeshContext, agent: &Agent) -> Vec<NodeEgressRoute> {
-        let mut outlets = Vec::new();
-        for backlog in &self.all {
-            let name = &backlog.config.name;
-            let destination = backlog.outlet_destination(agent);
-
-            if matches!(destination, OutletNextHop::Database(_)) || mesh.watermarked_backlogs.contains(name) {
-                let queue = mesh.queues[backlog.queue_index].name.clone();
-                outlets.push(NodeEgressRoute { name: name.clone(), has_backlog: true, queue, destination });
-            }
-        }
-        outlets
     }
 
     /// Returns the configuration of the spool that holds these backlogs.
@@ -289,12 +252,6 @@ fn link_target_kind(link: &Link) -> sequences::LinkTargetKind {
     } else {
         sequences::LinkTargetKind::Other
     }
-}
-
-/// The key under which the spool records the send sequence numbers for `destination`. It omits the link name, so a
-/// renamed link keeps its record.
-fn broker_queue_key(link: &Link, destination: &str) -> String {
-    format!("{} {destination}", link.to.join(","))
 }
 
 /// The lower of two limits, where `None` means unlimited.

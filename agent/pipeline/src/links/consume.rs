@@ -25,14 +25,14 @@ use spool::{
     SpoolReadError, SpoolSource,
 };
 use tokio_util::sync::CancellationToken;
-use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, RosterDatabase, private_queue_name};
+use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, private_queue_name};
 
 use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::copies::OwnCopies;
 use crate::delivery::reader::written::WrittenBatchIdCache;
 use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::delivery::replay::plan::OWN_COPIES_BACKLOG;
-use crate::delivery::watermark::{NodeEgressRoute, OutletNextHop};
+use crate::delivery::{REJECTED_SAMPLES_BACKLOG, retry_backlog_name};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
@@ -48,8 +48,6 @@ use crate::peers::PeerTracker;
 /// The size limit of a spool that holds only dead letters. They may use half of it.
 const MAX_DEAD_LETTER_SPOOL_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The name of the backlog for samples that the database has rejected.
-const REJECTED_SAMPLES_BACKLOG: &str = "refused";
 /// The link set for the consumer's own copies. The first set is for rejected samples.
 const OWN_COPIES_LINK_SET: usize = 1;
 
@@ -353,27 +351,6 @@ impl DatabaseSendJob for OwnCopySender {
 pub fn consumer_backlog_names(consumer: &Consumer) -> Vec<&'static str> {
     let own_copies = consumer.hold.map(|_| OWN_COPIES_BACKLOG);
     retry_backlog_name(consumer).into_iter().chain(own_copies).collect()
-}
-
-/// The name of the backlog for rejected samples, if `consumer` has one.
-fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
-    match consumer.database {
-        DatabaseUpstream::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
-        DatabaseUpstream::Graphite(_) => None,
-    }
-}
-
-/// The outlet from `consumer` to its database.
-pub fn consumer_outlet(consumer: &Consumer) -> NodeEgressRoute {
-    let backlog = retry_backlog_name(consumer);
-    NodeEgressRoute {
-        name: backlog.unwrap_or(&consumer.name).to_owned(),
-        has_backlog: backlog.is_some(),
-        queue: consumer.queue.clone(),
-        destination: OutletNextHop::Database(
-            RosterDatabase::from_database(&consumer.database, consumer.host.as_deref()).name,
-        ),
-    }
 }
 
 /// The spool of `consumer`.

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use topology::model::{Agent, InboundFeed, NodeMeshContext, RosterMember, aggregation_delay};
+use topology::model::{Agent, Consumer, InboundFeed, NodeMeshContext, RosterMember, aggregation_delay};
+
+use super::NodeEgressRoute;
 
 /// The usual time within which a line is committed when no producer is waiting for a receipt.
 const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
@@ -42,64 +44,25 @@ pub struct WatermarkPlan {
 }
 
 impl WatermarkPlan {
-    /// The plan of an agent whose metrics leave through `outlets`.
-    pub fn for_agent(mesh: &NodeMeshContext, agent: &Agent, outlets: Vec<NodeEgressRoute>) -> Self {
+    /// The plan of `agent`.
+    pub fn for_agent(mesh: &NodeMeshContext, agent: &Agent) -> Self {
         Self {
             is_origin: !agent.is_consumer,
             spools_all_metrics: true,
             aggregation_delay: aggregation_delay(&agent.aggregates),
             max_commit_delay: TYPICAL_COMMIT_DELAY + agent.spool.commit_interval.unwrap_or_default(),
-            ..build_watermark_plan(mesh, &agent.name, outlets)
+            ..build_watermark_plan(mesh, &agent.name, NodeEgressRoute::for_agent(mesh, agent))
         }
     }
 
-    /// The plan of the consumer `name`, which writes to `database`.
-    pub fn for_consumer(mesh: &NodeMeshContext, name: &str, database: NodeEgressRoute) -> Self {
-        build_watermark_plan(mesh, name, vec![database])
+    /// The plan of `consumer`.
+    pub fn for_consumer(mesh: &NodeMeshContext, consumer: &Consumer) -> Self {
+        build_watermark_plan(mesh, &consumer.name, vec![NodeEgressRoute::for_consumer(consumer)])
     }
 
     /// Whether metrics leave this node through `backlog`.
     pub fn has_outlet(&self, backlog: &str) -> bool {
         self.outlets.iter().any(|outlet| outlet.name == backlog)
-    }
-}
-
-/// A route by which metrics leave this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeEgressRoute {
-    /// The name of its backlog, or of the consumer if it has none.
-    pub name: String,
-    /// Whether metrics may wait for this route in the spool.
-    pub has_backlog: bool,
-    /// The queue whose metrics take this route.
-    pub queue: String,
-    /// Where the route leads.
-    pub destination: OutletNextHop,
-}
-
-/// Where an outlet sends its metrics.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OutletNextHop {
-    /// An agent or a consumer that receives the batches directly.
-    Node,
-    /// A broker queue, named as in the record of its send sequence numbers.
-    Broker {
-        /// The name of the queue.
-        queue: String,
-        /// Whether the link has end-to-end acknowledgements.
-        awaits_acks: bool,
-    },
-    /// The database with this name.
-    Database(String),
-}
-
-impl OutletNextHop {
-    /// The name of the queue, if the next hop is a broker.
-    pub fn broker_queue(&self) -> Option<&str> {
-        match self {
-            Self::Broker { queue, .. } => Some(queue),
-            Self::Node | Self::Database(_) => None,
-        }
     }
 }
 

@@ -15,8 +15,6 @@ use super::{
     WatermarkMessage, WatermarkPlan, WatermarkSnapshot, WatermarkTracker,
 };
 use crate::delivery::replay::message::ReportedReplayProgress;
-use crate::links::backlogs::AgentBacklogs;
-use crate::links::consume;
 
 /// The site `us`, a broker and three consumers.
 pub const BROKER_TOPOLOGY: &str = "mesh: m
@@ -65,15 +63,8 @@ impl WatermarkTestNode {
         let mesh = Topology::parse(yaml).unwrap_or_else(|errors| panic!("{errors}"));
         let context = mesh.context_for_node(name);
         let plan = match mesh.agent(name) {
-            Ok(agent) => {
-                let outlets =
-                    AgentBacklogs::from_topology(&context, agent).watermark_outlets(&context, agent);
-                WatermarkPlan::for_agent(&context, agent, outlets)
-            }
-            Err(_) => {
-                let database = consume::consumer_outlet(mesh.consumer(name).unwrap());
-                WatermarkPlan::for_consumer(&context, name, database)
-            }
+            Ok(agent) => WatermarkPlan::for_agent(&context, agent),
+            Err(_) => WatermarkPlan::for_consumer(&context, mesh.consumer(name).unwrap()),
         };
 
         let node = Self::default();

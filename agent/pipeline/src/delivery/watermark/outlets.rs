@@ -1,0 +1,113 @@
+//! The routes by which metrics leave a node. Each of them has its own watermarks.
+
+use topology::model::{Agent, BacklogId, Consumer, DatabaseUpstream, Link, NodeMeshContext, RosterDatabase};
+
+/// The name of a consumer's backlog for samples that the database has rejected.
+pub const REJECTED_SAMPLES_BACKLOG: &str = "refused";
+
+/// A route by which metrics leave this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeEgressRoute {
+    /// The name of its backlog, or of the consumer if it has none.
+    pub name: String,
+    /// Whether metrics may wait for this route in the spool.
+    pub has_backlog: bool,
+    /// The queue whose metrics take this route.
+    pub queue: String,
+    /// Where the route leads.
+    pub destination: OutletNextHop,
+}
+
+impl NodeEgressRoute {
+    /// The backlogs of `agent` that lead to a database, or to a node that needs their watermarks.
+    pub(super) fn for_agent(mesh: &NodeMeshContext, agent: &Agent) -> Vec<Self> {
+        let mut outlets = Vec::new();
+        for queue in &mesh.queues {
+            let outlet = |name: BacklogId<'_>| Self {
+                name: name.to_string(),
+                has_backlog: true,
+                queue: queue.name.clone(),
+                destination: OutletNextHop::Node,
+            };
+
+            for link in &agent.forward {
+                let Some(mapping) = link.queues.iter().find(|mapping| mapping.queue == queue.name) else {
+                    continue;
+                };
+
+                let mut outlet = outlet(BacklogId::for_link(&link.name, &queue.name, &mesh.queues[0].name));
+                if let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref()) {
+                    outlet.destination = OutletNextHop::Database(database.name);
+                } else if link.upstream.is_broker() {
+                    outlet.destination = OutletNextHop::Broker {
+                        queue: broker_queue_key(link, &mapping.destination),
+                        awaits_acks: mesh.end_to_end_backlogs.contains_key(&outlet.name),
+                    };
+                }
+                outlets.push(outlet);
+            }
+
+            if agent.serve {
+                outlets.push(outlet(BacklogId::Subscribers(&queue.name)));
+            }
+        }
+
+        outlets.retain(|outlet| {
+            matches!(outlet.destination, OutletNextHop::Database(_))
+                || mesh.watermarked_backlogs.contains(&outlet.name)
+        });
+        outlets
+    }
+
+    /// The route from `consumer` to its database.
+    pub(super) fn for_consumer(consumer: &Consumer) -> Self {
+        let backlog = retry_backlog_name(consumer);
+        let database = RosterDatabase::from_database(&consumer.database, consumer.host.as_deref());
+        Self {
+            name: backlog.unwrap_or(&consumer.name).to_owned(),
+            has_backlog: backlog.is_some(),
+            queue: consumer.queue.clone(),
+            destination: OutletNextHop::Database(database.name),
+        }
+    }
+}
+
+/// Where an outlet sends its metrics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OutletNextHop {
+    /// An agent or a consumer that receives the batches directly.
+    Node,
+    /// A broker queue, named as in the record of its send sequence numbers.
+    Broker {
+        /// The name of the queue.
+        queue: String,
+        /// Whether the link has end-to-end acknowledgements.
+        awaits_acks: bool,
+    },
+    /// The database with this name.
+    Database(String),
+}
+
+impl OutletNextHop {
+    /// The name of the queue, if the next hop is a broker.
+    pub fn broker_queue(&self) -> Option<&str> {
+        match self {
+            Self::Broker { queue, .. } => Some(queue),
+            Self::Node | Self::Database(_) => None,
+        }
+    }
+}
+
+/// The name of the backlog for rejected samples, if `consumer` has one.
+pub fn retry_backlog_name(consumer: &Consumer) -> Option<&'static str> {
+    match consumer.database {
+        DatabaseUpstream::Prometheus(_) => Some(REJECTED_SAMPLES_BACKLOG),
+        DatabaseUpstream::Graphite(_) => None,
+    }
+}
+
+/// The key under which the spool records the send sequence numbers for `destination`. It omits the link name, so a
+/// renamed link keeps its record.
+pub fn broker_queue_key(link: &Link, destination: &str) -> String {
+    format!("{} {destination}", link.to.join(","))
+}

@@ -14,8 +14,10 @@ use forwarder::source::subscription::{
 };
 use forwarder::stomp::StompClientConnection;
 use forwarder::wire::{BrokerMessageEnvelope, SenderStatus};
-use forwarder::{Batch, BatchOrigin, Connect, DatabaseTag, Lane};
+use forwarder::{Batch, BatchOrigin, Clock, Connect, DatabaseTag, Lane};
 use futures_util::future::BoxFuture;
+use metrics::NodeMetrics;
+use spool::{CommitError, SharedCommitResult, SpoolHandle};
 use tokio::time::timeout;
 use topology::model::StompUpstream;
 
@@ -23,7 +25,6 @@ use crate::delivery::DeliveryTrackers;
 use crate::delivery::acks::ReplyQueueDirection;
 use crate::delivery::acks::replier::AckReplier;
 use crate::delivery::watermark::WatermarkMessage;
-use crate::ingest::intake::Intake;
 use crate::peers::PeerTracker;
 
 pub(crate) mod copies;
@@ -43,13 +44,29 @@ pub(crate) enum ReaderDedupStrategy {
     Collector,
 }
 
+/// The parts of a node that a reader reports to.
+pub(crate) struct ReaderContext {
+    /// Records the finished messages.
+    pub spool: SpoolHandle,
+    /// The node's clock.
+    pub clock: Clock,
+    /// Counts the duplicates.
+    pub metrics: Arc<NodeMetrics>,
+    /// Records the agents whose metrics arrive.
+    pub peers: PeerTracker,
+    /// Receives the watermarks, and sends the acknowledgements.
+    pub delivery: DeliveryTrackers,
+}
+
 /// Tracks the messages that a reader receives from one upstream. All lanes share it.
 pub(crate) struct ReaderDeliveryObserver {
     /// The agent or the broker that sends the messages.
     upstream_name: String,
     is_upstream_agent: bool,
     role: ReaderDedupStrategy,
-    intake: Intake,
+    spool: SpoolHandle,
+    clock: Clock,
+    metrics: Arc<NodeMetrics>,
     peers: PeerTracker,
     delivery: DeliveryTrackers,
     replier: AckReplier,
@@ -58,16 +75,15 @@ pub(crate) struct ReaderDeliveryObserver {
 }
 
 impl ReaderDeliveryObserver {
-    /// Creates an observer that reports each message to `peers` and `delivery`, and records it through `intake`.
+    /// Creates an observer that reports each message to `context`.
     pub(crate) fn new(
         upstream_name: &str,
         upstream: &StompUpstream,
         private_queue: String,
         role: ReaderDedupStrategy,
-        intake: Intake,
-        peers: PeerTracker,
-        delivery: DeliveryTrackers,
+        context: ReaderContext,
     ) -> Self {
+        let ReaderContext { spool, clock, metrics, peers, delivery } = context;
         let replier = AckReplier::new(
             upstream_name,
             private_queue,
@@ -78,7 +94,9 @@ impl ReaderDeliveryObserver {
             upstream_name: upstream_name.to_owned(),
             is_upstream_agent: upstream.is_agent,
             role,
-            intake,
+            spool,
+            clock,
+            metrics,
             peers,
             delivery,
             replier,
@@ -113,8 +131,8 @@ impl ReaderDeliveryObserver {
                 broker,
                 health,
                 &self.delivery.acks,
-                self.intake.spool(),
-                self.intake.clock(),
+                &self.spool,
+                &self.clock,
             )
             .await;
     }
@@ -151,18 +169,30 @@ impl ReaderDeliveryObserver {
     /// Returns a future that writes `record` to the spool. If that fails or times out, the watermark tracker still
     /// learns that the message was processed.
     fn persist_record(&self, sender: Arc<str>, record: ReceivedMessageInfo) -> BoxFuture<'static, ()> {
-        let intake = self.intake.clone();
+        let spool = self.spool.clone();
         let watermarks = self.delivery.watermarks.clone();
         let send_seq = record.send_seq;
 
         Box::pin(async move {
-            let result = timeout(RECORD_TIMEOUT, intake.commit_message_record(record)).await;
+            let result = timeout(RECORD_TIMEOUT, commit_record(&spool, record)).await;
             let is_recorded = result == Ok(Ok(()));
             if !is_recorded && let Some(send_seq) = send_seq {
                 watermarks.mark_processed_without_record(&sender, send_seq);
             }
         })
     }
+}
+
+/// Commits `record` with the next group commit.
+async fn commit_record(spool: &SpoolHandle, record: ReceivedMessageInfo) -> Result<(), CommitError> {
+    if spool.full_queues().are_all_full() {
+        return Err(CommitError::Full);
+    }
+
+    let commit = Arc::<SharedCommitResult>::default();
+    let permit = spool.acquire_write_permit_for(0).await;
+    spool.append(record, Arc::clone(&commit), permit);
+    commit.wait_for_result().await
 }
 
 impl DeliveryObserver for ReaderDeliveryObserver {
@@ -174,7 +204,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
     }
 
     fn on_duplicate(&self, origin: &str) {
-        self.intake.metrics().on_duplicate(self.origin_key(origin));
+        self.metrics.on_duplicate(self.origin_key(origin));
     }
 
     fn on_message_arrived(&self, envelope: BrokerMessageEnvelope<'_>) -> Option<BoxedMessageInProgressGuard> {
@@ -193,7 +223,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
     }
 
     fn on_batch_arrived(&self, origin: &BatchOrigin, sender_status: SenderStatus) {
-        let now = self.intake.clock().read();
+        let now = self.clock.read();
         self.delivery.watermarks.on_batch_received(origin);
 
         if self.is_upstream_agent {
@@ -228,9 +258,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         // A request for a replay travels in a reply.
         let site = ack_requester.filter(|_| !self.is_denied_replies());
         if site.is_none() && matches!(self.role, ReaderDedupStrategy::Collector) {
-            self.delivery
-                .replays
-                .on_batch_without_site_copy(self.intake.clock().now());
+            self.delivery.replays.on_batch_without_site_copy(self.clock.now());
         }
         self.copies.as_ref()?.keep_if_needed(batch, site)
     }
@@ -253,7 +281,7 @@ impl DeliveryObserver for ReaderDeliveryObserver {
         }
 
         let watermarks = &self.delivery.watermarks;
-        let now = self.intake.clock().read();
+        let now = self.clock.read();
         let site_clock = self.peers.clocks().offset_of(record.origin.site(), now);
         watermarks.on_batch_processed(&record.origin, record.accepted_at, site_clock, now.wall);
 
@@ -295,12 +323,12 @@ impl ReceivedWatermark for SubscriptionWatermark {
     }
 
     fn on_arrival(&self, sender_status: SenderStatus) {
-        let ReaderDeliveryObserver { upstream_name, peers, delivery, intake, .. } = &*self.reader;
+        let ReaderDeliveryObserver { upstream_name, peers, delivery, clock, .. } = &*self.reader;
         if self.reader.is_upstream_agent {
             return;
         }
 
-        let now = intake.clock().read();
+        let now = clock.read();
         let sender = self.sender();
         let clocks = peers.clocks();
         if let Some(sent_at) = sender_status.clock {
@@ -337,7 +365,7 @@ impl ReceivedWatermark for SubscriptionWatermark {
             None
         };
 
-        let now = reader.intake.clock().read();
+        let now = reader.clock.read();
         let sender_clock = reader.peers.clocks().offset_of(&watermark.sender, now);
         reader
             .delivery

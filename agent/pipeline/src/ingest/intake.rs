@@ -478,16 +478,6 @@ impl Intake {
             .await
     }
 
-    /// Records the sequence numbers of a processed message. Cancel-safe.
-    pub(crate) async fn commit_message_record(&self, seqs: ReceivedMessageInfo) -> Result<(), CommitError> {
-        if self.full_queues().are_all_full() {
-            return Err(CommitError::Full);
-        }
-
-        let pending = self.append_peer_write(seqs.into(), 0, Arc::default()).await;
-        pending.wait_for_result().await
-    }
-
     /// Appends a `request` with a weight of `bytes`. If no producer waited for it, it is deferred until the next group
     /// commit.
     async fn append_peer_write(
@@ -583,7 +573,7 @@ impl Intake {
     }
 
     /// The node's counters.
-    pub fn metrics(&self) -> &NodeMetrics {
+    pub fn metrics(&self) -> &Arc<NodeMetrics> {
         &self.0.metrics
     }
 

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use topology::model::{CollectLink, InboundPeer, private_queue_name};
 
 use crate::delivery::DeliveryTrackers;
-use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
+use crate::delivery::reader::{ReaderContext, ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::{FailoverConnector, StompDialer};
@@ -69,9 +69,13 @@ impl CollectLinkTask {
             &link.upstream,
             private_queue_name(mesh, &link.queue),
             ReaderDedupStrategy::Collector,
-            intake.clone(),
-            peers,
-            delivery,
+            ReaderContext {
+                spool: intake.spool().clone(),
+                clock: clock.clone(),
+                metrics: Arc::clone(intake.metrics()),
+                peers,
+                delivery,
+            },
         );
 
         let settings = SubscriptionSettings {

@@ -27,12 +27,11 @@ use spool::{
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, private_queue_name};
 
-use crate::delivery::DeliveryTrackers;
 use crate::delivery::reader::copies::OwnCopies;
 use crate::delivery::reader::written::WrittenBatchIdCache;
-use crate::delivery::reader::{ReaderDedupStrategy, ReaderDeliveryObserver};
+use crate::delivery::reader::{ReaderContext, ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::delivery::replay::plan::OWN_COPIES_BACKLOG;
-use crate::delivery::{REJECTED_SAMPLES_BACKLOG, retry_backlog_name};
+use crate::delivery::{DeliveryTrackers, REJECTED_SAMPLES_BACKLOG, retry_backlog_name};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
@@ -199,15 +198,20 @@ impl ConsumerTask {
         ));
         let senders =
             Arc::new(BrokerSenderPolicy::new(&consumer.from, peers.clone(), Arc::clone(&validator)));
+        let context = ReaderContext {
+            spool: intake.spool().clone(),
+            clock: clock.clone(),
+            metrics: Arc::clone(intake.metrics()),
+            peers: peers.clone(),
+            delivery: delivery.clone(),
+        };
         let observer = Arc::new(
             ReaderDeliveryObserver::new(
                 &consumer.from,
                 &consumer.broker,
                 private_queue_name(mesh, &consumer.queue),
                 ReaderDedupStrategy::Consumer(written_batches.clone()),
-                intake.clone(),
-                peers.clone(),
-                delivery.clone(),
+                context,
             )
             .with_pacer(pacer.clone())
             .with_copies(copies.clone()),

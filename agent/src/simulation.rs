@@ -29,8 +29,8 @@ mod scenario;
 use std::fmt;
 use std::time::Duration;
 
+use delivery::LATE_THRESHOLD;
 use forwarder::{LinkState, WallTime};
-use pipeline::delivery::LATE_THRESHOLD;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tracing::subscriber::DefaultGuard;

@@ -32,9 +32,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use access::users::DeclaredPeers;
+use delivery::DeliveryTrackers;
+use delivery::peers::PeerTracker;
 use forwarder::wire::ForeignMeshLogger;
-use pipeline::delivery::DeliveryTrackers;
-use pipeline::peers::PeerTracker;
 
 #[cfg(feature = "test-util")]
 pub use server::serve_one_session;

@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use delivery::WatermarkTracker;
 use forwarder::{Clock, WallTime};
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
@@ -18,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use topology::humanize::to_metric_path_segment;
 use topology::model::self_metric_prefix;
 
-use crate::delivery::watermark::WatermarkTracker;
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(60);

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use delivery::UnverifiedDeliveryReason;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{LinkState, WallTime};
-use pipeline::delivery::UnverifiedDeliveryReason;
 use spool::{DropReason, LossEntry};
 use status::problems::{ProblemSubject, Severity, StatusProblem};
 use status::{NodeStatus, losses};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use comparison::{AuditFinding, AuditRecordsByNode, MeshAuditReconciler, origins_by_epoch};
-use pipeline::delivery::UnverifiedRange;
+use delivery::UnverifiedRange;
 use serde::Serialize;
 use spool::SeqRangeSet;
 use status::losses::format_unverified_range;

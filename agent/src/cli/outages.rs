@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
-use forwarder::{Clock, RoundedDuration, WallTime};
-use pipeline::delivery::{
+use delivery::{
     AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange,
 };
+use forwarder::{Clock, RoundedDuration, WallTime};
 use serde::Serialize;
 use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
 use status::losses::{

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
+use delivery::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use forwarder::Clock;
-use pipeline::delivery::{ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
 use status::NodeStatus;
 use status::losses::format_date_time;
 use tokio::time::{Instant, sleep};

@@ -1,7 +1,7 @@
 //! Builds the client with which a consumer queries the other consumers of its queue.
 
+use delivery::WatermarkPlan;
 use forwarder::tls::LazyTlsCredentials;
-use pipeline::delivery::WatermarkPlan;
 use status::survey::fetch::NodeHttpFetcher;
 use status::survey::mesh_client::{MeshStatusClient, SurveyVantagePoint};
 use status::survey::{MAX_RESPONSE_BYTES, STATUS_TIMEOUTS};

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use delivery::DeliveryTrackers;
+use delivery::peers::PeerTracker;
 use forwarder::Clock;
 use metrics::NodeMetrics;
-use pipeline::delivery::DeliveryTrackers;
 use pipeline::ingest::Intake;
-use pipeline::peers::PeerTracker;
 use spool::SpoolHandle;
 use tokio::sync::watch;
 

@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use delivery::ReplayManager;
 use forwarder::{Clock, TimeRange, WallTime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use pipeline::delivery::ReplayManager;
 use pipeline::ingest::{Intake, MAX_TAPS, TapStream};
 use rustix::process::geteuid;
 use serde::de::DeserializeOwned;

@@ -3,9 +3,9 @@
 use std::io;
 use std::sync::Arc;
 
+use delivery::{HttpRenderApi, RenderApi};
 use forwarder::sink::graphite::{GraphiteSocketConnector, GraphiteTcpConnector};
 use forwarder::{Clock, Epoch};
-use pipeline::delivery::{HttpRenderApi, RenderApi};
 use pipeline::links::{StompDialer, TcpStompDialer};
 
 use super::task_group::{TaskGroup, TaskWrapper};

@@ -6,9 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use delivery::WatermarkTracker;
 use files::state_file;
 use forwarder::{Clock, RoundedDuration, TimeRange, WallTime};
-use pipeline::delivery::WatermarkTracker;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

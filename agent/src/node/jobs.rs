@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use access::tls;
 use anyhow::Result;
+use delivery::{AckReplyHandler, CarbonCacheFollower, EndToEndAckLink, WrittenBatchIdCache};
 use forwarder::pace::BandwidthBudget;
 use forwarder::{LinkPacer, LinkWatch};
 use futures_util::FutureExt as _;
 use futures_util::future::try_join_all;
 use metrics::NodeMetrics;
-use pipeline::delivery::{AckReplyHandler, CarbonCacheFollower, EndToEndAckLink, WrittenBatchIdCache};
 use pipeline::links::{BacklogSendTask, CollectLinkConfig, CollectLinkTask, ConsumerTask, FailoverConnector};
 use pipeline::{SelfMetricLineTotals, SelfMetricsReporter};
 use spool::{LinkIndex, QueueSubscribers, SUBSCRIBER_BACKOFF, SpoolHandle, SpoolReport};

@@ -1,8 +1,8 @@
 //! Finds the deliveries of names that are too long for whisper. A competing consumer may have made them, so it is asked too.
 
+use delivery::LongNameReport;
 use forwarder::TimeRange;
 use line::RejectionReason;
-use pipeline::delivery::LongNameReport;
 use status::NodeStatus;
 
 use super::context::NodeContext;

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use access::clients::ClientLimiter;
 use anyhow::Result;
+use delivery::peers::PeerTracker;
+use delivery::{
+    DatabaseRecoveryHistory, DeliveryTrackers, HoldExpiryGuard, ReadOnlyDelivery, SuspendedWatch,
+};
 use forwarder::{LogThrottle, WallTime};
 use inputs::{post, stomp};
 use metrics::NodeMetrics;
-use pipeline::delivery::{
-    DatabaseRecoveryHistory, DeliveryTrackers, HoldExpiryGuard, ReadOnlyDelivery, SuspendedWatch,
-};
 use pipeline::ingest::{BucketWriter, Intake, NodeMetricRules};
-use pipeline::peers::PeerTracker;
 use spool::{SpoolClosedError, SpoolHandle, SpoolReadError, SpoolReport};
 use status::monitor::{MonitoredComponents, NodeMonitor};
 use status::survey::SurveyHistory;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use access::clients::fd_budget::InputFdBudget;
 use access::users::DeclaredPeers;
+use delivery::{NodeReplaySettings, WatermarkPlan};
 use inputs::stomp;
-use pipeline::delivery::{NodeReplaySettings, WatermarkPlan};
 use pipeline::ingest::{AggregationSettings, LineRouter};
 use pipeline::links::{AgentBacklogs, consumer_spool_config};
 use spool::SpoolConfig;

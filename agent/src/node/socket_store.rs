@@ -21,13 +21,13 @@ use std::time::Duration;
 
 use access::clients::bind::{self, BindError};
 use anyhow::Result;
+use delivery::{ReplayManager, SuspendedWatch};
 use futures_util::FutureExt as _;
 use inputs::graphite::GraphiteUnixListener;
 use inputs::graphite::handover::{
     SessionHandover, SuspendedConnection, SuspendedSessions, SuspendedTransport, UdpProgress,
 };
 use listenfd::ListenFd;
-use pipeline::delivery::{ReplayManager, SuspendedWatch};
 use socket2::SockRef;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use delivery::SavedWatermarkState;
 use files::state_file;
 use forwarder::WallTime;
-use pipeline::delivery::SavedWatermarkState;
 use serde::Serialize;
 use status::sites::SavedSiteHistory;
 

@@ -11,12 +11,12 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forwarder::Clock;
-use pipeline::delivery::{
+use delivery::peers::PeerTracker;
+use delivery::{
     AckTracker, ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, ReplayManager,
     WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
 };
-use pipeline::peers::PeerTracker;
+use forwarder::Clock;
 use spool::{BacklogScan, ReadConsistency, SeqRangeSet, Spool, SpoolError, SpoolHandle, SpoolReadError};
 use status::monitor::NodeMonitor;
 use tokio::sync::watch;

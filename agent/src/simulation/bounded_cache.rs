@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pipeline::delivery::RenderApiSeries;
+use delivery::RenderApiSeries;
 use tokio::time::Instant;
 
 const REPORT_INTERVAL_SECONDS: u64 = 60;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use delivery::{ClockOffsets, ReplayManager, WATERMARK_UPDATE_INTERVAL, WatermarkTracker};
 use forwarder::stomp::StompEndpointConnectError;
 use forwarder::{Clock, LinkWatch, TimeRange, WallTime};
 use inputs::stomp::{self, ReloadableStompState};
-use pipeline::delivery::{ClockOffsets, ReplayManager, WATERMARK_UPDATE_INTERVAL, WatermarkTracker};
 use pipeline::ingest::LineRouter;
 use spool::{RawBatch, SpoolHandle, SpoolLinkReport};
 use tempfile::TempDir;

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use delivery::{RenderApi, RenderApiSeries};
 use forwarder::connect::{CONNECT_TIMEOUT, TcpState, UnreachableError};
 use forwarder::sink::graphite::{ConnectFuture, GraphiteSocket, GraphiteSocketConnector};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use pipeline::delivery::{RenderApi, RenderApiSeries};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

@@ -6,10 +6,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use delivery::DeliveryTrackers;
 use forwarder::{Clock, Epoch};
 use futures_util::FutureExt as _;
 use metrics::NodeMetrics;
-use pipeline::delivery::DeliveryTrackers;
 use pipeline::ingest::BucketWriter;
 use spool::{ReadConsistency, Spool, SpoolHandle};
 use status::NodeStatus;

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use delivery::{BacklogLimit, LATE_THRESHOLD, OriginOutlooks, WatermarkSnapshot};
 use forwarder::WallTime;
-use pipeline::delivery::{BacklogLimit, LATE_THRESHOLD, OriginOutlooks, WatermarkSnapshot};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::PeerView;
@@ -123,7 +123,7 @@ pub(crate) fn estimate_spools(
 
 #[cfg(test)]
 mod tests {
-    use pipeline::delivery::BacklogOutlook;
+    use delivery::BacklogOutlook;
 
     use super::*;
 

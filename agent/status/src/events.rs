@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
+use delivery::{AgentDowntime, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange};
 use forwarder::WallTime;
-use pipeline::delivery::{AgentDowntime, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange};
 use serde::Serialize;
 use spool::{LossEntry, Outage, RejectedSamplesSummary};
 use topology::humanize::format_count;

@@ -9,8 +9,8 @@ mod recent_values;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use delivery::BacklogOutlook;
 use forwarder::{ClockReading, SteadyTime, WallTime};
-use pipeline::delivery::BacklogOutlook;
 use spool::{DropReason, SpoolLinkReport, SpoolReport};
 
 pub(crate) use capacity::{ORDINARY_OUTAGE, SpoolCapacity};

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use delivery::LATE_THRESHOLD;
 use forwarder::wire::MAX_HEALTH_REPORT_BYTES;
 use forwarder::{SteadyTime, WallTime};
-use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 use spool::SpoolReport;
 use topology::text::truncate;

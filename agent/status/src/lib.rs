@@ -1,5 +1,5 @@
 //! What a node knows about its own health and that of its mesh. This crate only observes: it gets the delivery state
-//! through a [`pipeline::delivery::ReadOnlyDelivery`], and never moves a metric.
+//! through a [`delivery::ReadOnlyDelivery`], and never moves a metric.
 //!
 //! [`NodeStatus`] is the schema of `/status.json`. [`monitor`] fills it in, [`problems`] diagnoses it, and the CLI and
 //! the web UI display it. [`survey`] combines the status of all nodes.
@@ -39,16 +39,16 @@ use access::clients::client_errors::ClientErrorView;
 use access::clients::producers::ProducerView;
 use access::clients::send_pattern::AnomalousProducer;
 use access::users::UserWithUnusableHashFile;
+use delivery::peers::PeerClockView;
+use delivery::{
+    AcksView, AgentDowntime, CarbonDropStatus, GraphiteRestartRecord, ReplayRequestProgress,
+    ShortReplayWindow, UnverifiedRange,
+};
 use forwarder::link_error::LinkErrorCause;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{ClockReading, LinkState, LinkWatch, WallTime};
 use metrics::CertificateView;
-use pipeline::delivery::{
-    AcksView, AgentDowntime, CarbonDropStatus, GraphiteRestartRecord, ReplayRequestProgress,
-    ShortReplayWindow, UnverifiedRange,
-};
 use pipeline::ingest::{AggregationView, CardinalityView, RuleCollisionView, RuleMatchCountView};
-use pipeline::peers::PeerClockView;
 use serde::{Deserialize, Serialize};
 use spool::{LossEntry, Outage, SpoolReport};
 

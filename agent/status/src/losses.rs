@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
+use delivery::UnverifiedRange;
 use forwarder::{SteadyTime, WallTime};
 use jiff::Timestamp;
-use pipeline::delivery::UnverifiedRange;
 use spool::{DropReason, LossEntry};
 use topology::humanize::{ShellWord, format_thousands};
 

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use access::clients::ClientLimiter;
 use access::users::UserDirectory;
+use delivery::ReadOnlyDelivery;
+use delivery::peers::{PeerTracker, RecentClockLag};
 use forwarder::connect::TlsEndpoint;
 use forwarder::stomp::DRAINED_MESSAGE;
 use forwarder::{Clock, ClockReading, LinkState, LinkWatch, SteadyTime, WallTime};
 use metrics::MetricsError;
 use parking_lot::{Mutex, MutexGuard};
-use pipeline::delivery::ReadOnlyDelivery;
 use pipeline::ingest::Intake;
-use pipeline::peers::{PeerTracker, RecentClockLag};
 use serde::Serialize;
 use spool::{
     SpoolClosedError, SpoolHandle, SpoolOpenError, SpoolReadError, SpoolReport, SpoolReportSkewCorrector,

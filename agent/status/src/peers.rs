@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use delivery::peers::{PEER_SILENCE_TIMEOUT, PeerRecord};
 use forwarder::{ClockReading, SteadyTime, WallTime};
-use pipeline::peers::{PEER_SILENCE_TIMEOUT, PeerRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::health::PeerHealthReport;
@@ -127,9 +127,9 @@ impl PeerMonitor {
 
 #[cfg(test)]
 mod tests {
+    use delivery::peers::PeerTracker;
     use forwarder::ClockOffset;
     use forwarder::wire::SenderStatus;
-    use pipeline::peers::PeerTracker;
     use topology::model::SendingPeer;
 
     use super::*;

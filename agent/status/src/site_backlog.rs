@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use pipeline::delivery::BacklogOutlook;
+use delivery::BacklogOutlook;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::evidence::BacklogEvidence;

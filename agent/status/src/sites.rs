@@ -13,10 +13,8 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use delivery::{Arrivals, SiteWatermark, UnverifiedDeliveryReason, WatermarkSnapshot, to_local_time};
 use forwarder::{ClockReading, TimeRange};
-use pipeline::delivery::{
-    Arrivals, SiteWatermark, UnverifiedDeliveryReason, WatermarkSnapshot, to_local_time,
-};
 use serde::{Deserialize, Serialize};
 
 pub use self::gaps::DeliveryGap;

@@ -2,4 +2,4 @@
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "this is test code")]
 
-pub mod node_reports;
+pub mod known_series;

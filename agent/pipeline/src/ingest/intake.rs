@@ -33,7 +33,6 @@ use access::users::{Permissions, TrustedPeer};
 use forwarder::batch::BATCH_OVERHEAD_BYTES;
 use forwarder::crc::crc32c;
 use forwarder::remote_write::{self, RemoteWriteParseError};
-use forwarder::source::subscription::ReceivedMessageInfo;
 use forwarder::{Batch, Clock, TimeRange, WallTime};
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
@@ -163,10 +162,6 @@ impl Intake {
     /// The spool that it commits to.
     pub(crate) fn spool(&self) -> &SpoolHandle {
         &self.0.spool
-    }
-
-    pub(crate) fn clock(&self) -> &Clock {
-        &self.0.clock
     }
 
     /// Blocks new callers, and flushes all accepted lines to the spool.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use delivery::{AckPacedSource, EndToEndAckLink, LaneAckRequester, LinkContactObserver};
 use forwarder::pace::BandwidthBudget;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::sink::stomp::queue::check_may_send;
@@ -25,9 +26,6 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use topology::model::{Link, LinkEncoding, StompUpstream, Upstream};
 
-use crate::delivery::acks::link::EndToEndAckLink;
-use crate::delivery::acks::source::{AckPacedSource, LaneAckRequester};
-use crate::delivery::replay::LinkContactObserver;
 use crate::ingest::intake::Intake;
 use crate::links::failover::{FailoverConnector, StompDialer};
 use crate::links::uplink::{

@@ -1,13 +1,13 @@
 //! Derives the backlogs of an agent from the topology, without I/O. There is one backlog per link and queue, and one
 //! per queue for subscribers.
 
+use delivery::broker_queue_key;
 use forwarder::DatabaseTag;
 use spool::{LateDataPolicy, SpoolConfig, SpoolLinkConfig, SpoolQueueConfig};
 use topology::model::{
     Agent, BacklogId, DatabaseUpstream, Link, LinkEncoding, NodeMeshContext, OverflowPolicy, QueueSettings,
 };
 
-use crate::delivery::broker_queue_key;
 use crate::ingest::route::{LineRouter, LinkFilter, RoutableLink};
 use crate::links::sequences;
 

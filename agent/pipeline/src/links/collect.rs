@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use access::users::TrustedPeer;
+use delivery::peers::PeerTracker;
+use delivery::{DeliveryTrackers, ReaderContext, ReaderDedupStrategy, ReaderDeliveryObserver};
 use forwarder::sink::store::{BatchStoreError, BatchStoreSink, CommitFuture, SinkBatchStore};
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
 use forwarder::{Batch, Clock, Connect, LinkWatch, ReconnectBackoff, consume_with_reconnect};
@@ -12,8 +14,6 @@ use spool::SessionCommitChain;
 use tokio_util::sync::CancellationToken;
 use topology::model::{CollectLink, InboundPeer, private_queue_name};
 
-use crate::delivery::DeliveryTrackers;
-use crate::delivery::reader::{ReaderContext, ReaderDedupStrategy, ReaderDeliveryObserver};
 use crate::ingest::intake::Intake;
 use crate::ingest::transit::check_for_routing_loop;
 use crate::links::failover::{FailoverConnector, StompDialer};
@@ -21,7 +21,6 @@ use crate::links::private_queue::consume_both_queues;
 use crate::links::sender_policy::BrokerSenderPolicy;
 use crate::links::subscriber::{INITIAL_PREFETCH, MAX_PREFETCH, SubscriptionConnector};
 use crate::links::validator::IntakeLineValidator;
-use crate::peers::PeerTracker;
 
 /// The topology settings for one `collect` entry.
 pub struct CollectLinkConfig<'a> {

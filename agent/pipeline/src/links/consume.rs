@@ -11,6 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use delivery::peers::PeerTracker;
+use delivery::{
+    DeliveryTrackers, OWN_COPIES_BACKLOG, OwnCopies, REJECTED_SAMPLES_BACKLOG, ReaderContext,
+    ReaderDedupStrategy, ReaderDeliveryObserver, WrittenBatchIdCache, retry_backlog_name,
+};
 use forwarder::pace::CatchUpPacer;
 use forwarder::sink::graphite::GraphiteSocketConnector;
 use forwarder::source::subscription::{SubscriptionHooks, SubscriptionSettings, UNACKED_MESSAGE_TIMEOUT};
@@ -27,11 +32,6 @@ use spool::{
 use tokio_util::sync::CancellationToken;
 use topology::model::{Consumer, DatabaseUpstream, OverflowPolicy, private_queue_name};
 
-use crate::delivery::reader::copies::OwnCopies;
-use crate::delivery::reader::written::WrittenBatchIdCache;
-use crate::delivery::reader::{ReaderContext, ReaderDedupStrategy, ReaderDeliveryObserver};
-use crate::delivery::replay::plan::OWN_COPIES_BACKLOG;
-use crate::delivery::{DeliveryTrackers, REJECTED_SAMPLES_BACKLOG, retry_backlog_name};
 use crate::ingest::intake::Intake;
 use crate::links::consumer_self_metrics;
 use crate::links::failover::{FailoverConnector, StompDialer};
@@ -42,7 +42,6 @@ use crate::links::uplink::{
     BacklogConnectionTrigger, DatabaseConnector, DatabaseSendJob, OnDemandUplink, PrometheusUplink,
 };
 use crate::links::validator::IntakeLineValidator;
-use crate::peers::PeerTracker;
 
 /// The size limit of a spool that holds only dead letters. They may use half of it.
 const MAX_DEAD_LETTER_SPOOL_BYTES: u64 = 64 * 1024 * 1024;

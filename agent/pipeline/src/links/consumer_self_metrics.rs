@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use delivery::WatermarkTracker;
 use forwarder::batch::count_metrics;
 use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteTcpConnector};
 use forwarder::{
@@ -13,7 +14,6 @@ use forwarder::{
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use topology::model::{Consumer, DatabaseUpstream};
 
-use crate::delivery::watermark::WatermarkTracker;
 use crate::self_metrics::{REPORT_INTERVAL, format_self_metrics, next_report_minute};
 
 /// The timeout for writing the self-metrics.

@@ -6,14 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use delivery::{ReaderDeliveryObserver, RefusalBackoff};
 use forwarder::LinkWatch;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::delivery::acks::session::RefusalBackoff;
-use crate::delivery::reader::ReaderDeliveryObserver;
 use crate::links::subscriber::SubscriptionConnector;
 
 /// A single ERROR may only mean that the broker is shutting down, so it counts if it is repeated after this delay.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use access::clients::client_errors::SenderRejectionReason;
+use delivery::peers::PeerTracker;
 use forwarder::LogThrottle;
 use forwarder::source::subscription::{DeadLetterWrite, SenderPolicy, SenderViolation, SenderViolationKind};
 use parking_lot::Mutex;
@@ -11,7 +12,6 @@ use topology::model::{BrokerLogins, USER_ID_HEADER};
 use topology::text::truncate;
 
 use crate::links::validator::IntakeLineValidator;
-use crate::peers::PeerTracker;
 
 /// A name from a message is cut off after this many characters.
 const MAX_NAME_CHARS: usize = 100;

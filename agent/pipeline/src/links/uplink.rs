@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use delivery::LinkContactObserver;
 use forwarder::connect::wait_for_dns_change;
 use forwarder::endpoints::EndpointHealth;
 use forwarder::sink::graphite::{
@@ -18,7 +19,6 @@ use forwarder::{Connect, Sink, SinkError};
 use spool::{LinkIndex, SpoolHandle};
 use topology::model::{DatabaseUpstream, Endpoint, GraphiteUpstream, LinkPacing, PrometheusUpstream};
 
-use crate::delivery::replay::LinkContactObserver;
 use crate::ingest::database_rejections::{DatabaseRejectionTracker, NoopRejectionObserver};
 use crate::ingest::intake::Intake;
 

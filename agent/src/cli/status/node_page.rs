@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use delivery::{LATE_THRESHOLD, OWN_COPIES_BACKLOG};
 use forwarder::{LinkState, RoundedDuration, WallTime};
-use pipeline::delivery::{LATE_THRESHOLD, OWN_COPIES_BACKLOG};
 use pipeline::ingest::{CardinalityTallyView, MAX_RULES_SHOWN};
 use spool::{LinkMode, SpoolLinkReport};
 use status::losses::format_date_time;

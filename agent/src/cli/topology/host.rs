@@ -19,6 +19,7 @@ use ::topology::model::{
 use access::clients::bind;
 use access::users::check_hash_file;
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use delivery::check_graphite_web;
 use forwarder::Clock;
 use forwarder::connect::{CONNECT_TIMEOUT, connect_tcp, find_own_listener, is_send_queue_hidden};
 use forwarder::sink::prometheus;
@@ -28,7 +29,6 @@ use futures_util::future::{LocalBoxFuture, join_all};
 use inputs::graphite::{UnixSocketError, is_stale_socket};
 use inputs::poll::munin::MuninConnection;
 use inputs::poll::prometheus as exporters;
-use pipeline::delivery::check_graphite_web;
 use pipeline::links::consumer_spool_config;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;

@@ -13,8 +13,8 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 
+use delivery::{SuspendedWatch, WatchedServer};
 use inputs::graphite::handover::{ConnectionState, SuspendedConnection, SuspendedSessions, UdpProgress};
-use pipeline::delivery::{SuspendedWatch, WatchedServer};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{

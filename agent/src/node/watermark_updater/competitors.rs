@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use pipeline::delivery::{CompetitorSnapshot, InboundFeedKey};
+use delivery::{CompetitorSnapshot, InboundFeedKey};
 use status::survey::fetch::NodeQueryError;
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -1,7 +1,7 @@
 //! The spool I/O for feeds with `acks: broker`: reads which messages this node has processed, and records those that the
-//! broker has lost. `pipeline::delivery::watermark::reconcile` has the overview.
+//! broker has lost. `delivery::watermark::reconcile` has the overview.
 
-use pipeline::delivery::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
+use delivery::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 use spool::SpoolReadError;
 
 use super::WatermarkUpdater;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use forwarder::{Clock, TimeRange, WallTime};
-use parking_lot::{Mutex, MutexGuard};
-use pipeline::delivery::{
+use delivery::{
     ClockOffsets, GraphiteRestartRecord, RestartRecoveryState, SiteWatermark, UnverifiedRange,
     WatermarkTracker,
 };
+use forwarder::{Clock, TimeRange, WallTime};
+use parking_lot::{Mutex, MutexGuard};
 use spool::{DropReason, LinkMode, LossEntry, RawBatch, ReadConsistency, Spool, SpoolLinkReport};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until};

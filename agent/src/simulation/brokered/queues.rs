@@ -1,7 +1,7 @@
 //! Scenarios without any optional key, in which links move between the named and the private queue.
 
+use delivery::RestartRecoveryState;
 use fastrand::Rng;
-use pipeline::delivery::RestartRecoveryState;
 use spool::LinkMode;
 
 use super::broker::BrokerBehaviour;

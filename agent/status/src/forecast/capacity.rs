@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use delivery::{BacklogLimit, BacklogOutlook};
 use forwarder::WallTime;
-use pipeline::delivery::{BacklogLimit, BacklogOutlook};
 use spool::{SpoolLinkReport, SpoolReport};
 
 use super::ingest_rate::IngestRate;

@@ -1,9 +1,7 @@
 //! Gauges for what has reached the databases: watermarks, site backlogs, unverified ranges and carbon's drop counters.
 
+use delivery::{CarbonDropStatus, ContactBreakCause, RestartRecoveryState};
 use metrics::{MetricRegistry, MetricsError};
-use pipeline::delivery::CarbonDropStatus;
-use pipeline::delivery::ContactBreakCause;
-use pipeline::delivery::RestartRecoveryState;
 
 use super::{NodeGauges, unix_seconds};
 use crate::site_backlog::SiteBacklogView;

@@ -1,8 +1,8 @@
 //! Gauges for the nodes that send to this node, mostly from their own reports.
 
+use delivery::peers::PEER_SILENCE_TIMEOUT;
 use forwarder::LinkState;
 use metrics::{MetricRegistry, MetricsError};
-use pipeline::peers::PEER_SILENCE_TIMEOUT;
 
 use super::{LabeledGaugeSpec, NodeGauges, unix_seconds};
 use crate::health::{HealthReportProblem, PeerHealthReport};

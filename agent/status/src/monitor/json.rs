@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pipeline::delivery::UnverifiedRange;
+use delivery::UnverifiedRange;
 use serde::Serialize;
 use spool::{AuditRecords, ReadConsistency, ReadOnlySpool, Spool};
 

@@ -2,11 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
+use delivery::{Arrivals, LATE_THRESHOLD, NodeEgressRoute, OriginOutlooks, OutletNextHop, WatermarkSnapshot};
 use forwarder::pace::CatchUpLimit;
 use forwarder::{ClockReading, LinkState, WallTime};
-use pipeline::delivery::{
-    Arrivals, LATE_THRESHOLD, NodeEgressRoute, OriginOutlooks, OutletNextHop, WatermarkSnapshot,
-};
 use spool::SpoolReport;
 
 use super::NodeMonitor;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use access::clients::client_errors::{ClientErrorKind, ClientErrorView, ForbiddenSender};
 use access::clients::send_pattern::AnomalousProducer;
 use bytes::Bytes;
+use delivery::{CarbonDropStatus, ContactBreakCause, MAX_TIME_IN_CACHE, UnverifiedRange};
 use forwarder::{ClockReading, TimeRange, WallTime};
 use metrics::REVISION;
-use pipeline::delivery::{CarbonDropStatus, ContactBreakCause, MAX_TIME_IN_CACHE, UnverifiedRange};
 use pipeline::ingest::most_matched_rules;
 use spool::{ReadConsistency, Spool, SpoolReport};
 

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
+use delivery::{ReplyQueueDirection, ReplyQueueRejection, private_queue_remedy, reply_queue_remedy};
 use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
-use pipeline::delivery::{
-    ReplyQueueDirection, ReplyQueueRejection, private_queue_remedy, reply_queue_remedy,
-};
 use spool::{LinkMode, SpoolLinkReport};
 
 use super::backlog::format_backlog;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use delivery::BacklogLimit;
 use forwarder::RoundedDuration;
-use pipeline::delivery::BacklogLimit;
 use topology::humanize::format_count;
 
 use super::{

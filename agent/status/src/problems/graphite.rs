@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use forwarder::pace::CatchUpLimit;
-use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::{
+use delivery::{
     CarbonCounterGap, ContactBreakCause, GraphiteRestartRecord, MAX_TIME_IN_CACHE, RecentCarbonDrops,
     ReplayRequestProgress, ReplaySourceState, RestartRecoveryState, STALE_COUNTER_THRESHOLD,
     ShortReplayWindow,
 };
+use forwarder::pace::CatchUpLimit;
+use forwarder::{RoundedDuration, WallTime};
 use topology::humanize::ShellWord;
 
 use super::catch_up::append_pace;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use delivery::BacklogLimit;
 use forwarder::RoundedDuration;
-use pipeline::delivery::BacklogLimit;
 
 use super::estimates::is_silence;
 use super::{ComponentKind, ProblemKind, StatusProblem, format_name_list};

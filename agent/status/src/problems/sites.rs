@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
+use delivery::UnverifiedDeliveryReason;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::UnverifiedDeliveryReason;
 
 use super::catch_up::{append_pace, explain_pace};
 use super::spool::LOSS_DISPLAY_DURATION;

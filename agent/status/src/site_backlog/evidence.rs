@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forwarder::WallTime;
-use pipeline::delivery::{
+use delivery::{
     BacklogOutlook, FeedSnapshot, NodeEgressRoute, OriginOutlooks, OutletNextHop, WatermarkSnapshot,
 };
+use forwarder::WallTime;
 use spool::{LinkMode, SpoolLinkReport, SpoolReport};
 
 use super::{SiteBacklog, SiteBacklogView};

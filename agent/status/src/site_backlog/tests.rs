@@ -1,5 +1,5 @@
+use delivery::{HUB_TOPOLOGY, OriginOutlooks, WatermarkTestNode};
 use forwarder::{BatchOrigin, ClockOffset, ClockReading, TimeRange, WallTime};
-use pipeline::delivery::{HUB_TOPOLOGY, OriginOutlooks, WatermarkTestNode};
 use spool::{BatchTotals, SpoolLinkReport, SpoolReport};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Finds the feed that holds a site's watermark back, and explains why. `site_time` is the time on the site's clock.
 
+use delivery::{FEED_LAG_THRESHOLD, FeedSnapshot, LATE_THRESHOLD, SiteWatermark};
 use forwarder::{RoundedDuration, WallTime};
-use pipeline::delivery::{FEED_LAG_THRESHOLD, FeedSnapshot, LATE_THRESHOLD, SiteWatermark};
 use topology::humanize::format_count;
 
 use super::rating::{BEHIND_THRESHOLD, WatermarkBlockage};

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use delivery::LATE_THRESHOLD;
 use forwarder::{RoundedDuration, TimeRange, WallTime};
-use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
 use super::progress::OriginDatabaseKey;

@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
+use delivery::{Arrivals, LATE_THRESHOLD, MIN_CORRECTED_SKEW, OriginArrivals};
 use forwarder::{ClockReading, SteadyTime, WallTime};
-use pipeline::delivery::{Arrivals, LATE_THRESHOLD, MIN_CORRECTED_SKEW, OriginArrivals};
 
 use crate::silence::SilenceTimer;
 

@@ -4,9 +4,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use delivery::LATE_THRESHOLD;
 use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, WallTime};
-use pipeline::delivery::LATE_THRESHOLD;
 use serde::{Deserialize, Serialize};
 
 /// A late watermark triggers a warning at this age, by which its cause has been reported.

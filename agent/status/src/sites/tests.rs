@@ -3,9 +3,9 @@
 use std::ops::{Deref, DerefMut, Range};
 
 use SiteWatermarkStatus::{Behind, Current, Stalled, Unknown};
+use delivery::{BROKER_TOPOLOGY, BacklogOutlook, HUB_TOPOLOGY, WatermarkTestNode};
 use forwarder::wire::WatermarkMessages;
 use forwarder::{BatchOrigin, ClockOffset, Epoch, WallTime};
-use pipeline::delivery::{BROKER_TOPOLOGY, BacklogOutlook, HUB_TOPOLOGY, WatermarkTestNode};
 use spool::SeqRangeSet;
 
 use super::*;

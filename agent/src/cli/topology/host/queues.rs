@@ -11,12 +11,12 @@ use ::topology::model::{
     reply_queue_name,
 };
 use anyhow::{Result, ensure};
+use delivery::ReplyQueueDirection::{self, Receive, Send};
+use delivery::{AckReply, private_queue_remedy, reply_queue_remedy, subscribe_to_replies};
 use forwarder::Clock;
 use forwarder::connect::CONNECT_TIMEOUT;
 use forwarder::sink::stomp::queue::{check_may_read, check_may_send};
 use forwarder::stomp::{self, StompClientSettings, UpstreamSessionError};
-use pipeline::delivery::ReplyQueueDirection::{self, Receive, Send};
-use pipeline::delivery::{AckReply, private_queue_remedy, reply_queue_remedy, subscribe_to_replies};
 
 use super::{CheckKind, PreflightCheck};
 

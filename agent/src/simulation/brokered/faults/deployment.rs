@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use delivery::WATERMARK_UPDATE_INTERVAL;
 use forwarder::{Clock, TimeRange, WallTime};
 use parking_lot::Mutex;
-use pipeline::delivery::WATERMARK_UPDATE_INTERVAL;
 use spool::{RawBatch, ReadConsistency};
 use status::NodeStatus;
 use status::survey::SurveyHistory;

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use delivery::GraphiteRestartRecord;
 use forwarder::stomp::StompEndpointConnectError;
 use forwarder::{Clock, TimeRange};
 use inputs::stomp::ReloadableStompState;
 use parking_lot::Mutex;
-use pipeline::delivery::GraphiteRestartRecord;
 use spool::RawBatch;
 use tempfile::TempDir;
 use tokio::io::DuplexStream;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use delivery::peers::PEER_SILENCE_TIMEOUT;
+use delivery::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 use forwarder::{LATE_AGE, LinkState, WallTime};
-use pipeline::delivery::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
-use pipeline::peers::PEER_SILENCE_TIMEOUT;
 use topology::humanize::format_thousands;
 use topology::model::RosterMember;
 

@@ -1,8 +1,8 @@
 //! Batches from other nodes are deduplicated and keep the sequence number assigned by their origin.
 
 use bytes::Bytes;
+use delivery::peers::PeerTracker;
 use forwarder::{Batch, BatchEncoding, BatchOrigin, BatchPart, Epoch, wire};
-use pipeline::peers::PeerTracker;
 use topology::model;
 
 use super::*;

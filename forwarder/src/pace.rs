@@ -18,6 +18,7 @@ mod intermittent;
 pub(crate) mod limiter;
 mod reader;
 mod senders;
+mod settings;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -28,13 +29,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use topology::catch_up::{CatchUpPolicy, PaceSettings};
 
 pub use self::bandwidth::BandwidthBudget;
 use self::intermittent::IntermittentLinkDetector;
 use self::limiter::{RateLimit, RateLimiter};
 pub(crate) use self::reader::PacedMessage;
 use self::senders::SenderPaces;
+pub use self::settings::{CatchUpPolicy, DATABASE_FLOOR, DefaultPaceCause, PaceSettings};
 pub use self::status::{CatchUpLimit, CatchUpStatus};
 use self::usual::UsualTraffic;
 use crate::batch::{Lane, SenderPace};

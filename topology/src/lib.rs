@@ -15,7 +15,7 @@
 //!   checks them again.
 //! - [`route`], [`plan`], [`flows`], [`targets`] and [`graph`] analyse a mesh: the route of a metric, the effects of a
 //!   change, the required network flows, the Prometheus scrape targets, and a diagram.
-//! - [`catch_up`] chooses how fast each link may send a backlog.
+//! - [`remote_write_paths`] tells which kinds of database lie behind a node.
 //! - [`starter`] generates a starter topology. The `convert` crate generates one from a Graphite relay configuration.
 //! - [`text`] handles text encodings and invisible characters. The other crates also use it for their files and inputs.
 //! - [`humanize`] formats counts and shell commands for the messages of all crates.
@@ -57,7 +57,6 @@
 //! ```
 
 mod aggregate_warnings;
-pub mod catch_up;
 mod check;
 mod cleartext_warnings;
 mod competing_consumers;
@@ -76,7 +75,7 @@ pub mod model;
 pub mod names;
 pub mod plan;
 pub mod redact;
-mod remote_write_paths;
+pub mod remote_write_paths;
 pub mod route;
 mod rule_warnings;
 pub mod schema;

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use crate::model::{Agent, ListenProtocol, Mesh, MeshGraph};
 
 /// Classifies nodes by their position on remote write paths.
-pub(crate) struct RemoteWritePathNodes {
+pub struct RemoteWritePathNodes {
     /// Nodes that accept remote write or OTLP, and all nodes that receive their metrics.
     after_listener: HashSet<String>,
     /// Nodes whose metrics reach a remote write database.
@@ -22,7 +22,8 @@ pub(crate) struct RemoteWritePathNodes {
 }
 
 impl RemoteWritePathNodes {
-    pub(crate) fn new(mesh: &Mesh) -> Self {
+    /// Classifies the nodes of `mesh`.
+    pub fn new(mesh: &Mesh) -> Self {
         let mut listeners = Vec::new();
         let mut writers = Vec::new();
 
@@ -84,17 +85,17 @@ impl RemoteWritePathNodes {
     }
 
     /// Whether the metrics of `node` reach a remote write database that gets them in order.
-    pub(crate) fn leads_to_ordered_writer(&self, node: &str) -> bool {
+    pub fn leads_to_ordered_writer(&self, node: &str) -> bool {
         self.before_ordered_writer.contains(node)
     }
 
     /// Whether the metrics of `node` reach Graphite.
-    pub(crate) fn leads_to_graphite(&self, node: &str) -> bool {
+    pub fn leads_to_graphite(&self, node: &str) -> bool {
         self.before_graphite.contains(node)
     }
 
     /// Whether the metrics of `node` reach a writer that catches up at the default pace.
-    pub(crate) fn leads_to_default_pace(&self, node: &str) -> bool {
+    pub fn leads_to_default_pace(&self, node: &str) -> bool {
         self.before_default_pace.contains(node)
     }
 
@@ -161,22 +162,5 @@ mod tests {
         assert_eq!(fresh_first("remote_write", "", graphite), [true; 2]);
         assert_eq!(fresh_first("remote_write", "", "region: eu"), [false; 2]);
         assert_eq!(fresh_first("post", "", "region: eu"), [true; 2]);
-    }
-
-    #[test]
-    fn a_second_database_of_a_consumer_does_not_change_how_graphite_catches_up() {
-        let site = |databases: &str| {
-            let mesh = Topology::parse(&format!(
-                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ site: {{ host: s, forward: eu }} }}
-consumers: {{ c: {{ from: eu, {databases} }} }}"
-            ))
-            .unwrap();
-            let pace = crate::catch_up::CatchUpPlan::for_node(&mesh, "site").paces["eu"];
-            (mesh.agents[0].forward[0].pacing.fresh_first, pace.policy)
-        };
-
-        let both = "to: ['graphite://g', 'prometheus+http://p']";
-        assert_eq!(site(both), site("graphite: g"));
-        assert!(site(both).0 && !site(&format!("{both}, fresh_first: false")).0);
     }
 }

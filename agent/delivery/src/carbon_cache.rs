@@ -29,7 +29,6 @@ use forwarder::{Clock, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-use topology::catch_up::LinkToCarbon;
 use topology::humanize::format_count;
 use topology::model::GraphiteWebSettings;
 
@@ -41,6 +40,7 @@ use self::render_api::{QUERY_RANGE, RenderApi, RenderApiSeries};
 use self::reports::{InstanceReports, LATE_REPORT_INTERVALS};
 use super::replay::ReplayManager;
 use super::replay::state::ContactBreakCause;
+use crate::pace::LinkToCarbon;
 
 /// graphite-web may start after this node, so a link waits this long before it uses its default pace.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -30,6 +30,7 @@ mod formats;
 #[cfg(any(fuzzing, clippy))]
 #[path = "../../../tests/fuzz/delivery/mod.rs"]
 pub mod fuzz;
+mod pace;
 pub mod peers;
 mod read_only;
 mod reader;
@@ -51,6 +52,7 @@ pub use self::carbon_cache::drops::{
 pub use self::carbon_cache::long_names::LongNameReport;
 pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeries};
 pub use self::carbon_cache::{CarbonCacheFollower, ShortReplayWindow};
+pub use self::pace::{CatchUpPlan, LinkToCarbon, WatchedCarbon};
 pub use self::read_only::ReadOnlyDelivery;
 pub use self::reader::copies::OwnCopies;
 pub use self::reader::written::WrittenBatchIdCache;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use delivery::WatchedCarbon;
 use pipeline::links::{AgentBacklogs, BacklogRecipient, consumer_backlog_names};
-use topology::catch_up::WatchedCarbon;
 use topology::model::{
     Agent, CollectLink, Consumer, Link, NodeMeshContext, OverflowPolicy, PollSettings, StompUpstream,
     TlsClientSettings, TlsServerSettings, Upstream, User,

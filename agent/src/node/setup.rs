@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use access::clients::fd_budget::InputFdBudget;
 use access::users::DeclaredPeers;
-use delivery::{NodeReplaySettings, WatermarkPlan};
+use delivery::{CatchUpPlan, NodeReplaySettings, WatermarkPlan};
+use forwarder::pace::PaceSettings;
 use inputs::stomp;
 use pipeline::ingest::{AggregationSettings, LineRouter};
 use pipeline::links::{AgentBacklogs, consumer_spool_config};
 use spool::SpoolConfig;
 use status::{NodeKind, monitor};
-use topology::catch_up::{CatchUpPlan, PaceSettings};
 use topology::model::{
     Agent, ClientLimits, Consumer, Endpoint, ListenSettings, NodeMeshContext, OtlpSettings, RosterMember,
     Rule, SenderWarningExemptions, TlsClientSettings, TlsServerSettings, User,

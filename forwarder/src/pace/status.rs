@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use topology::catch_up::{CatchUpPolicy, DefaultPaceCause};
 
-use super::{CacheFeedback, CatchUpPacer, PacerState, round_to_u32};
+use super::{CacheFeedback, CatchUpPacer, CatchUpPolicy, DefaultPaceCause, PacerState, round_to_u32};
 
 /// A delay counts as the limit of a link for this long.
 const LIMIT_REPORT_DURATION: Duration = Duration::from_secs(10);

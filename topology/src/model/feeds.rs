@@ -311,7 +311,7 @@ impl<'m> MeshGraph<'m> {
     }
 
     /// Whether `link` expects end-to-end acknowledgements for the messages that it sends to `queue`.
-    pub(crate) fn expects_acks(&self, link: &'m Link, queue: &'m str) -> bool {
+    pub fn expects_acks(&self, link: &'m Link, queue: &'m str) -> bool {
         self.acknowledging_readers(link, queue).is_some()
     }
 
@@ -326,7 +326,7 @@ impl<'m> MeshGraph<'m> {
     }
 
     /// The number of backlogs that are sent to the same `queue` as `link`, including its own.
-    pub(crate) fn count_senders(&self, link: &'m Link, queue: &'m str) -> usize {
+    pub fn count_senders(&self, link: &'m Link, queue: &'m str) -> usize {
         let backlogs = link
             .to
             .iter()
@@ -335,7 +335,7 @@ impl<'m> MeshGraph<'m> {
     }
 
     /// The number of nodes that share the messages of `queue` at `server`.
-    pub(crate) fn count_competing_readers(&self, server: &'m str, queue: &'m str) -> u32 {
+    pub fn count_competing_readers(&self, server: &'m str, queue: &'m str) -> u32 {
         if is_topic_or_exchange(queue) {
             return 1;
         }
@@ -351,7 +351,7 @@ impl<'m> MeshGraph<'m> {
     }
 
     /// The nodes that read the messages that `link` sends to `queue`, sorted.
-    pub(crate) fn readers_of(&self, link: &'m Link, queue: &'m str) -> Vec<&str> {
+    pub fn readers_of(&self, link: &'m Link, queue: &'m str) -> Vec<&str> {
         let mut names = BTreeSet::new();
         for next_hop in &link.to {
             names.extend(

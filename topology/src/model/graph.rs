@@ -221,12 +221,12 @@ impl<'m> MeshGraph<'m> {
     }
 
     /// The `nodes`, and all nodes whose metrics reach them.
-    pub(crate) fn upstream_of<'a>(&'a self, nodes: impl IntoIterator<Item = &'a str>) -> HashSet<String> {
+    pub fn upstream_of<'a>(&'a self, nodes: impl IntoIterator<Item = &'a str>) -> HashSet<String> {
         reachable_nodes(nodes, |node| self.direct_senders(node).collect())
     }
 
     /// The `nodes`, and all nodes that their metrics reach.
-    pub(crate) fn downstream_of<'a>(&'a self, nodes: impl IntoIterator<Item = &'a str>) -> HashSet<String> {
+    pub fn downstream_of<'a>(&'a self, nodes: impl IntoIterator<Item = &'a str>) -> HashSet<String> {
         reachable_nodes(nodes, |node| self.direct_receivers(node))
     }
 }

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use forwarder::pace::{CacheFeedback, CatchUpPacer};
+use forwarder::pace::{CacheFeedback, CatchUpPacer, CatchUpPolicy};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use topology::catch_up::CatchUpPolicy;
 
 use super::READER_SILENCE_TIMEOUT;
 

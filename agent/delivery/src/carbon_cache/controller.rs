@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forwarder::pace::{CacheFeedback, PaceUsage};
+use forwarder::pace::{CacheFeedback, DATABASE_FLOOR, PaceUsage};
 use tokio::time::Instant;
-use topology::catch_up::DATABASE_FLOOR;
 
 use super::render_api::QUERY_RANGE;
 use super::reports::InstanceReports;

@@ -1,6 +1,5 @@
 use forwarder::Lane;
-use forwarder::pace::{BacklogState, CacheFeedback, Traffic};
-use topology::catch_up::{CatchUpPolicy, PaceSettings};
+use forwarder::pace::{BacklogState, CacheFeedback, CatchUpPolicy, PaceSettings, Traffic};
 use topology::model::{HttpUrl, TlsClientSettings};
 
 use super::*;

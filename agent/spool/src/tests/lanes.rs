@@ -4,10 +4,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use forwarder::Lease;
-use forwarder::pace::CatchUpPacer;
+use forwarder::pace::{CatchUpPacer, CatchUpPolicy, PaceSettings};
 use proptest::prelude::*;
 use tokio::time::timeout;
-use topology::catch_up::{CatchUpPolicy, PaceSettings};
 
 use super::change::{append_many, command_for_link, run_change};
 use super::faults::{append_text, two_link_config};

@@ -6,70 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
-use crate::model::{
+use forwarder::pace::{CatchUpPolicy, DATABASE_FLOOR, DefaultPaceCause, PaceSettings};
+use topology::model::{
     Agent, AgentOrConsumer, BacklogId, Consumer, DatabaseUpstream, GraphiteUpstream, GraphiteWebSettings,
     Link, LinkPacing, Mesh, MeshGraph, RosterDatabase,
 };
-use crate::remote_write_paths::RemoteWritePathNodes;
+use topology::remote_write_paths::RemoteWritePathNodes;
 
-/// A catch-up may always add this many lines per second, which any Graphite can store. The links to it share them.
-pub const DATABASE_FLOOR: f64 = 1000.0;
 /// The sites together may fill this fraction of the consumers' `max_rate` with backlog. The rest is for fresh metrics.
 const BACKLOG_SHARE: f64 = 0.5;
-
-/// The pace of a link while nothing is known about the state of its database.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum CatchUpPolicy {
-    /// Only `max_rate` limits the link.
-    #[default]
-    Unpaced,
-    /// The link leads to Graphite at the default pace.
-    Default,
-    /// The next hop stores a backlog and chooses its pace. It cannot recognize a replay, or fresh messages that have piled
-    /// up at a broker, so this link paces those.
-    ReplaysOnly,
-    /// The link leads only to remote write databases, which apply backpressure.
-    RemoteWrite {
-        /// Whether nothing else keeps a backlog from piling up in a broker.
-        protects_broker: bool,
-    },
-}
-
-/// Why a link would use the default pace, which determines the setting that can speed it up.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum DefaultPaceCause {
-    /// A node that writes to Graphite has neither `graphite_web` nor `max_rate`.
-    #[default]
-    NoSetting,
-    /// Every node that writes to Graphite has `graphite_web` or `max_rate`, but reports are missing.
-    NoReports,
-    /// The link cannot learn the pace of the nodes that write to Graphite.
-    NoFeedback,
-}
-
-/// The pace settings of a link, derived from the topology.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct PaceSettings {
-    /// The kinds of traffic that are paced.
-    pub policy: CatchUpPolicy,
-    /// The lines per second that a catch-up may add, however low the link's usual rate is.
-    pub floor: f64,
-    /// The number of nodes that read the same queue, including this one. 1 for a link that sends.
-    pub readers: u32,
-    /// Why the link would use the default pace.
-    pub default_cause: DefaultPaceCause,
-}
-
-impl Default for PaceSettings {
-    fn default() -> Self {
-        Self {
-            policy: CatchUpPolicy::Unpaced,
-            floor: DATABASE_FLOOR,
-            readers: 1,
-            default_cause: DefaultPaceCause::NoSetting,
-        }
-    }
-}
 
 /// The paces of one node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -429,9 +374,10 @@ fn default_policy(link: &Link) -> CatchUpPolicy {
 
 #[cfg(test)]
 mod tests {
-    use super::CatchUpPolicy::{RemoteWrite, ReplaysOnly, Unpaced};
+    use topology::Topology;
+
     use super::*;
-    use crate::Topology;
+    use forwarder::pace::CatchUpPolicy::{RemoteWrite, ReplaysOnly, Unpaced};
 
     const DEFAULT: CatchUpPolicy = CatchUpPolicy::Default;
 
@@ -573,5 +519,22 @@ consumers: {{ c: {{ from: mq, graphite: [g]{setting} }} }}"
             let writers: Vec<_> = plan.carbon_caches[0].links.iter().map(|link| link.writers).collect();
             assert_eq!(writers, expected);
         }
+    }
+
+    #[test]
+    fn a_second_database_of_a_consumer_does_not_change_how_graphite_catches_up() {
+        let site = |databases: &str| {
+            let mesh = Topology::parse(&format!(
+                "mesh: m\nbrokers: {{ eu: {{ urls: [stomp://mq] }} }}\nagents: {{ site: {{ host: s, forward: eu }} }}
+consumers: {{ c: {{ from: eu, {databases} }} }}"
+            ))
+            .unwrap();
+            let pace = CatchUpPlan::for_node(&mesh, "site").paces["eu"];
+            (mesh.agents[0].forward[0].pacing.fresh_first, pace.policy)
+        };
+
+        let both = "to: ['graphite://g', 'prometheus+http://p']";
+        assert_eq!(site(both), site("graphite: g"));
+        assert!(site(both).0 && !site(&format!("{both}, fresh_first: false")).0);
     }
 }

@@ -30,7 +30,7 @@ pub(crate) mod task_group;
 #[cfg(test)]
 mod tls_tests;
 pub(crate) mod watermark_file;
-pub(crate) mod watermark_updater;
+pub(crate) mod watermark_task;
 
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -63,7 +63,7 @@ use self::setup::NodeSetup;
 use self::socket_store::SocketStore;
 use self::task_group::TaskGroup;
 use self::watermark_file::WatermarkFile;
-use self::watermark_updater::WatermarkUpdater;
+use self::watermark_task::WatermarkTask;
 
 /// How long startup waits for another process to release the spool lock.
 const SPOOL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -300,9 +300,14 @@ impl RunningNode {
             monitor.set_memory_file_system(file_system);
         }
 
-        let updater = WatermarkUpdater::new(&self.context, monitor.clone());
+        let watermark_task = WatermarkTask::new(&self.context, monitor.clone());
         tasks.spawn("the watermark updater", |stop| {
-            updater.run(spool_dir.clone(), saved_watermarks, self.context.peer_query_config.subscribe(), stop)
+            watermark_task.run(
+                spool_dir.clone(),
+                saved_watermarks,
+                self.context.peer_query_config.subscribe(),
+                stop,
+            )
         });
 
         if self.setup.is_agent() {

@@ -71,7 +71,8 @@ pub use self::watermark::{
     OriginArrivals, OriginOutlooks, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict,
     OverdueMessages, ProcessedMessageQuery, REJECTED_SAMPLES_BACKLOG, SavedWatermarkState, SiteWatermark,
     UnverifiedDeliveryReason, UnverifiedRange, WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan,
-    WatermarkSnapshot, WatermarkTracker, broker_queue_key, retry_backlog_name, to_local_time,
+    WatermarkSnapshot, WatermarkTracker, WatermarkUpdater, broker_queue_key, retry_backlog_name,
+    to_local_time,
 };
 #[cfg(feature = "test-util")]
 pub use self::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};

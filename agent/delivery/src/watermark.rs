@@ -19,7 +19,7 @@
 //! `unverified` lists the ranges that a watermark has passed without evidence of delivery. The tracker does not judge
 //! whether a site is late: it publishes a `snapshot` and the `arrivals`, from which `status` rates each site.
 //!
-//! This module does no I/O. `agent::node::watermark_updater` reads the spool and queries other nodes on its behalf.
+//! The tracker does no I/O. The `updater` reads the spool on its behalf.
 
 mod arrivals;
 mod downtime;
@@ -41,6 +41,7 @@ mod test_node;
 #[cfg(test)]
 mod tests;
 mod unverified;
+mod updater;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -80,6 +81,7 @@ pub use snapshot::{FeedSnapshot, SiteWatermark, WatermarkSnapshot};
 #[cfg(any(test, feature = "test-util"))]
 pub use test_node::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
 pub use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
+pub use updater::WatermarkUpdater;
 
 /// The update interval. Each node on the path adds up to this much watermark lag.
 pub const WATERMARK_UPDATE_INTERVAL: Duration = Duration::from_secs(10);

@@ -303,7 +303,7 @@ fn without_second_queue(mut setup: NodeSetup) -> NodeSetup {
 
 async fn update_watermarks(mut node: SimulatedNode) {
     loop {
-        node.updater.update().await;
+        node.watermark_task.update().await;
         sleep(WATERMARK_UPDATE_INTERVAL).await;
     }
 }

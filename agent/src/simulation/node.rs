@@ -26,7 +26,7 @@ use crate::node::environment::NodeEnvironment;
 use crate::node::running::RunningNode;
 use crate::node::setup::NodeSetup;
 use crate::node::watermark_file::WatermarkFile;
-use crate::node::watermark_updater::WatermarkUpdater;
+use crate::node::watermark_task::WatermarkTask;
 
 /// The part of a node that outlives its process.
 #[derive(Clone)]
@@ -56,7 +56,7 @@ pub(super) struct SimulatedNode {
     pub(super) running: RunningNode,
     pub(super) spool: SpoolHandle,
     pub(super) delivery: DeliveryTrackers,
-    pub(super) updater: WatermarkUpdater,
+    pub(super) watermark_task: WatermarkTask,
     pub(super) bucket_writer: BucketWriter,
     pub(super) is_draining: bool,
     /// The gate is closed while the process hangs.
@@ -102,12 +102,12 @@ impl SimulatedNode {
         let (saved_watermarks, bucket_writer) = running.start(Vec::new()).await.unwrap();
 
         let delivery = running.context.delivery.clone();
-        let updater = WatermarkUpdater::new(&running.context, running.monitor.clone());
+        let watermark_task = WatermarkTask::new(&running.context, running.monitor.clone());
         Self {
             running,
             spool,
             delivery,
-            updater,
+            watermark_task,
             bucket_writer,
             is_draining: false,
             process,
@@ -118,7 +118,9 @@ impl SimulatedNode {
 
     pub(super) async fn save_watermarks(&mut self) {
         let dir = &self.running.setup.spool.dir;
-        self.saved_watermarks.update(dir, self.updater.state_to_save()).await;
+        self.saved_watermarks
+            .update(dir, self.watermark_task.state_to_save())
+            .await;
     }
 
     pub(super) async fn status(&self) -> NodeStatus {

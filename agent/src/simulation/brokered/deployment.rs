@@ -232,7 +232,7 @@ impl SimulatedDeployment {
         node.running.stop_tasks().await.unwrap();
         node.spool.flush_to_links().await.unwrap();
 
-        node.updater.load_handover_if_needed().await;
+        node.watermark_task.updater.load_handover_if_needed().await;
         node.save_watermarks().await;
         self.query_competitors();
 
@@ -457,7 +457,7 @@ impl SimulatedDeployment {
             let Some(node) = self.running_nodes.get_mut(name) else {
                 continue;
             };
-            node.updater.update().await;
+            node.watermark_task.update().await;
             if self.elapsed_seconds % WATERMARK_SAVE_INTERVAL_SECONDS == 1 {
                 node.save_watermarks().await;
             }

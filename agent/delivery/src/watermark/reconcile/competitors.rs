@@ -5,7 +5,7 @@
 //!
 //! Suppose that consumer A gets messages 1 and 3 and a watermark that lists 1-4, while B gets messages 2 and 4. A
 //! cannot account for 2 and 4, and B has no watermark. Each therefore fetches the other's snapshot from `/marks.json`
-//! and merges it, after which the watermark takes effect on both. `agent::node::watermark_updater` sends the
+//! and merges it, after which the watermark takes effect on both. `agent::node::watermark_task` sends the
 //! queries.
 //!
 //! If B's records are gone before A has fetched them, A cannot tell whether B wrote 2 and 4 or the broker lost them.

@@ -297,7 +297,7 @@ impl ReferenceDeployment {
         self.query_competitor(CONSUMER_2, CONSUMER_1);
         for node in self.nodes.values_mut() {
             if !node.process.is_closed() {
-                node.updater.update().await;
+                node.watermark_task.update().await;
             }
         }
 

@@ -304,7 +304,7 @@ impl PopulatedMesh {
         for node in self.nodes.values_mut().filter(|node| !node.process.is_closed()) {
             node.spool.tick().await.unwrap();
             if second % 10 == 1 {
-                node.updater.update().await;
+                node.watermark_task.update().await;
             }
         }
     }

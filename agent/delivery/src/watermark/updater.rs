@@ -1,36 +1,23 @@
-//! Periodically advances the watermarks in [`WatermarkTracker`]: queries competing consumers, reads the spool, and
-//! saves the result. It is also the only path between the tracker and the node's monitor.
+//! Advances the watermarks in [`WatermarkTracker`] as far as the spool allows.
 //!
 //! Correctness depends on the order of the steps. Each update first notes what has arrived, then reads the unsent
 //! batches, and finally reads the send sequence numbers of the sent batches.
 
-mod competitors;
 mod reconcile;
 
 use std::collections::HashMap;
-use std::path::PathBuf;
-use std::time::Duration;
 
-use delivery::peers::PeerTracker;
-use delivery::{
-    AckTracker, ClockOffsets, NodeEgressRoute, OutletNextHop, OutletUpdate, ReplayManager,
-    WATERMARK_UPDATE_INTERVAL, WatermarkTracker,
-};
 use forwarder::Clock;
 use spool::{BacklogScan, ReadConsistency, SeqRangeSet, Spool, SpoolError, SpoolHandle, SpoolReadError};
-use status::monitor::NodeMonitor;
-use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tokio_util::sync::CancellationToken;
 
-use super::competitor_query::CompetitorQueryConfig;
-use super::context::NodeContext;
-use super::watermark_file::WatermarkFile;
+use super::{
+    Arrivals, ClockOffsets, NodeEgressRoute, OriginOutlooks, OutletNextHop, OutletUpdate, WatermarkTracker,
+};
+use crate::DeliveryTrackers;
+use crate::acks::AckTracker;
+use crate::peers::PeerTracker;
+use crate::replay::ReplayManager;
 
-/// The save interval. A crash sets the watermarks back by up to this much, until new watermarks arrive.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the updater checks whether a drain has finished or was cancelled.
-const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The average number of backlog slices read per update. This uses less than 1% of a core.
 const SLICES_PER_UPDATE: u32 = 16;
 /// A backlog is long if scanning it takes more slices than this.
@@ -39,12 +26,11 @@ const MAX_SHORT_BACKLOG_SLICES: u32 = 2;
 const MAX_SKIPPED_UPDATES: u32 = 8;
 
 /// Updates the watermarks of one node.
-pub(crate) struct WatermarkUpdater {
+pub struct WatermarkUpdater {
     watermark_tracker: WatermarkTracker,
     acks: AckTracker,
     replays: ReplayManager,
     peers: PeerTracker,
-    monitor: NodeMonitor,
     spool: SpoolHandle,
     clock: Clock,
     /// Whether the agent was drained at the last update.
@@ -61,91 +47,28 @@ struct CachedBacklogScan {
 }
 
 impl WatermarkUpdater {
-    pub(crate) fn new(context: &NodeContext, monitor: NodeMonitor) -> Self {
+    /// Creates the updater for the trackers in `delivery`.
+    pub fn new(delivery: &DeliveryTrackers, peers: PeerTracker, spool: SpoolHandle, clock: Clock) -> Self {
         Self {
-            watermark_tracker: context.delivery.watermarks.clone(),
-            acks: context.delivery.acks.clone(),
-            replays: context.delivery.replays.clone(),
-            peers: context.peers.clone(),
-            monitor,
-            spool: context.spool.clone(),
-            clock: context.clock.clone(),
+            watermark_tracker: delivery.watermarks.clone(),
+            acks: delivery.acks.clone(),
+            replays: delivery.replays.clone(),
+            peers,
+            spool,
+            clock,
             is_drained: false,
             long_backlogs: HashMap::new(),
         }
     }
 
-    /// Runs an update every [`WATERMARK_UPDATE_INTERVAL`] until `stop`. A file in `dir` preserves the watermarks across
-    /// restarts, and `file` is its content.
-    pub(super) async fn run(
-        mut self,
-        dir: PathBuf,
-        mut file: WatermarkFile,
-        query_config: watch::Receiver<CompetitorQueryConfig>,
-        stop: CancellationToken,
-    ) {
-        let mut ticker = interval(WATERMARK_UPDATE_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut saved_at: Option<Instant> = None;
-
-        while !stop.is_cancelled() {
-            let next_update = async {
-                let has_drain_changed = tokio::select! {
-                    biased;
-                    () = self.wait_for_drain_change() => true,
-                    _ = ticker.tick() => false,
-                    never = self.serve_next_handover_requests(&query_config) => match never {},
-                };
-
-                // `packetboat drain` is waiting for this update.
-                if !has_drain_changed {
-                    self.sync_competitors_if_needed(&query_config).await;
-                }
-                self.update().await;
-            };
-            stop.run_until_cancelled(next_update).await;
-
-            if stop.is_cancelled() {
-                self.hand_over_records(&query_config).await;
-            }
-
-            let is_save_due = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
-            if stop.is_cancelled() || is_save_due {
-                saved_at = Some(Instant::now());
-                file.update(&dir, self.state_to_save()).await;
-            }
-        }
-    }
-
-    pub(crate) fn state_to_save(&self) -> WatermarkFile {
-        WatermarkFile {
-            watermarks: self.watermark_tracker.state_to_save(),
-            sites: self.monitor.site_history(),
-        }
-    }
-
-    async fn wait_for_drain_change(&self) {
-        loop {
-            sleep(DRAIN_CHECK_INTERVAL).await;
-            if self.check_if_drained().await != self.is_drained {
-                return;
-            }
-        }
-    }
-
-    /// Whether the agent accepts no metrics and has delivered all that it had.
-    async fn check_if_drained(&self) -> bool {
-        if !self.monitor.is_draining() {
-            return false;
-        }
-        let report = self.read_spool(|spool| spool.report()).await;
-        report.is_ok_and(|report| report.is_delivered())
-    }
-
-    /// Advances all watermarks as far as the spool allows.
-    pub(crate) async fn update(&mut self) {
+    /// Advances all watermarks, and returns what has arrived. An agent `is_drained` if it accepts no metrics and has
+    /// delivered all that it had. `outlooks` returns what has yet to pass an outlet.
+    pub async fn update(
+        &mut self,
+        is_drained: bool,
+        outlooks: impl Fn(&NodeEgressRoute) -> OriginOutlooks + Sync,
+    ) -> Arrivals {
         // All next hops must learn of a finished drain at once, so no backlog may be skipped.
-        let is_drained = self.check_if_drained().await;
         if is_drained != self.is_drained {
             self.is_drained = is_drained;
             self.long_backlogs.clear();
@@ -160,7 +83,7 @@ impl WatermarkUpdater {
 
         // The status already reports spool errors, and the next update tries again.
         for outlet in &plan.outlets {
-            self.advance_outlet_watermarks(outlet).await.ok();
+            self.advance_outlet_watermarks(outlet, &outlooks).await.ok();
         }
 
         self.load_evicted_metrics().await.ok();
@@ -170,10 +93,8 @@ impl WatermarkUpdater {
             self.watermark_tracker.set_has_backlog(report.unsent_lines() > 0);
         }
 
-        let arrivals = self
-            .watermark_tracker
-            .finish_update(&self.sender_clocks(), self.clock.now());
-        self.monitor.on_watermarks_updated(&arrivals, self.is_drained);
+        self.watermark_tracker
+            .finish_update(&self.sender_clocks(), self.clock.now())
     }
 
     fn sender_clocks(&self) -> ClockOffsets {
@@ -192,7 +113,11 @@ impl WatermarkUpdater {
 
     /// Advances the watermarks of `outlet` and publishes them. Does nothing if its backlog is not scanned in this
     /// update.
-    async fn advance_outlet_watermarks(&mut self, outlet: &NodeEgressRoute) -> Result<(), SpoolReadError> {
+    async fn advance_outlet_watermarks(
+        &mut self,
+        outlet: &NodeEgressRoute,
+        outlooks: impl Fn(&NodeEgressRoute) -> OriginOutlooks,
+    ) -> Result<(), SpoolReadError> {
         // I30: read the input watermarks first. Every batch that they cover is then in the backlog or has been sent.
         let mut watermarks = self
             .watermark_tracker
@@ -234,7 +159,7 @@ impl WatermarkUpdater {
             sent_messages,
             acknowledged,
             is_drained: self.is_drained,
-            outlooks: self.monitor.outlooks(outlet),
+            outlooks: outlooks(outlet),
             replays: accepts_replay_requests.then(|| self.replays.progress(&outlet.name)),
         };
         self.watermark_tracker

@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use delivery::{CompetitorSnapshot, InboundFeedKey};
+use delivery::CompetitorSnapshot;
 use status::survey::fetch::NodeQueryError;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::WatermarkUpdater;
+use super::WatermarkTask;
 use crate::node::competitor_query::CompetitorQueryConfig;
 
 /// The minimum interval between the queries that departing consumers trigger.
@@ -21,7 +21,7 @@ const SNAPSHOT_ENDPOINT: &str = "marks.json";
 /// This form also makes the consumer fetch this node's records before it responds.
 const DEPARTURE_ENDPOINT: &str = "marks.json?leaving";
 
-impl WatermarkUpdater {
+impl WatermarkTask {
     /// Queries the competing consumers if this node needs their records or watermarks.
     pub(super) async fn sync_competitors_if_needed(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
         if self.watermark_tracker.should_query_competitors(self.clock.now()) {
@@ -43,38 +43,10 @@ impl WatermarkUpdater {
 
     /// Has the competing consumers fetch this node's records before it shuts down.
     pub(super) async fn hand_over_records(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
-        let are_records_needed = self.load_handover_if_needed().await;
+        let are_records_needed = self.updater.load_handover_if_needed().await;
         if are_records_needed {
             self.sync_competitor_snapshots(config, DEPARTURE_ENDPOINT).await;
         }
-    }
-
-    /// Loads the records of the messages that no watermark has listed yet, so that the competing consumers can continue
-    /// without this node. Returns whether they need them.
-    pub(crate) async fn load_handover_if_needed(&self) -> bool {
-        let plan = self.watermark_tracker.plan();
-        let shared_feeds: Vec<_> = plan
-            .feeds
-            .iter()
-            .filter(|feed| {
-                !feed.competing_consumers.is_empty() && self.watermark_tracker.lists_messages(feed)
-            })
-            .collect();
-
-        for feed in &shared_feeds {
-            let sender = feed.sender.clone();
-            let runs = self
-                .read_spool(move |spool| Ok(spool.processed_runs(&sender)))
-                .await
-                .unwrap_or_default();
-
-            let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
-            if let Some(lookup) = self.watermark_tracker.unreconciled_messages(&key, &runs) {
-                // After a spool error, hand over the records that are already in memory.
-                self.load_processed_seqs(lookup).await.ok();
-            }
-        }
-        !shared_feeds.is_empty()
     }
 
     /// Merges the snapshot that each competing consumer serves at `endpoint`, and records which ones are unreachable.

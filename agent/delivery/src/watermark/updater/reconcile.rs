@@ -1,10 +1,10 @@
 //! The spool I/O for feeds with `acks: broker`: reads which messages this node has processed, and records those that the
 //! broker has lost. `delivery::watermark::reconcile` has the overview.
 
-use delivery::{OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 use spool::SpoolReadError;
 
 use super::WatermarkUpdater;
+use crate::watermark::{InboundFeedKey, OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery};
 
 impl WatermarkUpdater {
     /// Looks up the missing messages of a feed in the spool, and gives up on those that are overdue.
@@ -44,11 +44,36 @@ impl WatermarkUpdater {
             .mark_processed(&feed, &overdue.send_seqs, self.clock.now());
     }
 
+    /// Loads the records of the messages that no watermark has listed yet, so that the competing consumers can continue
+    /// without this node. Returns whether they need them.
+    pub async fn load_handover_if_needed(&self) -> bool {
+        let plan = self.watermark_tracker.plan();
+        let shared_feeds: Vec<_> = plan
+            .feeds
+            .iter()
+            .filter(|feed| {
+                !feed.competing_consumers.is_empty() && self.watermark_tracker.lists_messages(feed)
+            })
+            .collect();
+
+        for feed in &shared_feeds {
+            let sender = feed.sender.clone();
+            let runs = self
+                .read_spool(move |spool| Ok(spool.processed_runs(&sender)))
+                .await
+                .unwrap_or_default();
+
+            let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
+            if let Some(lookup) = self.watermark_tracker.unreconciled_messages(&key, &runs) {
+                // After a spool error, hand over the records that are already in memory.
+                self.load_processed_seqs(lookup).await.ok();
+            }
+        }
+        !shared_feeds.is_empty()
+    }
+
     /// Reports to the tracker which messages of the `lookup` this node has processed.
-    pub(super) async fn load_processed_seqs(
-        &self,
-        lookup: ProcessedMessageQuery,
-    ) -> Result<(), SpoolReadError> {
+    async fn load_processed_seqs(&self, lookup: ProcessedMessageQuery) -> Result<(), SpoolReadError> {
         let ProcessedMessageQuery { feed, send_seqs, max_ranges } = lookup;
         let sender = feed.sender.clone();
         let processed_seqs = self

@@ -1,25 +1,25 @@
-//! Turns each break in the contact with a Graphite server into a replay request, and tracks the requests. No I/O.
+//! Turns each break in the contact with a Graphite server into a replay, and decides how the break ends. No I/O.
 
+mod holdback;
 mod holders;
 mod moves;
 mod reported_losses;
+mod requests;
 mod uptime;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
-use tokio::time::Instant;
 
+use self::requests::{AgentClockSample, new_replay};
 use super::ReportCoverage;
 use super::contact::WatchedServer;
-use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
-use super::plan::{LinkReplaySettings, NodeReplaySettings, UpstreamBacklogRef};
+use super::plan::{LinkReplaySettings, NodeReplaySettings};
 use super::state::{
-    AgentSpoolTimes, ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord,
-    ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
+    ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress,
+    ReplaySourceState, RestartRecoveryState,
 };
-use crate::watermark::WatermarkMessage;
 
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
@@ -27,13 +27,8 @@ const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
 const MAX_WINDOWS_PER_REPLAY: u32 = 3;
 /// The number of restarts, and of replays, beyond which finished ones are forgotten.
 const MAX_HISTORY_ENTRIES: usize = 100;
-const MAX_MANUAL_REPLAYS: usize = 8;
-/// A site that was cut off for long may have more requests. The oldest go first.
-const MAX_REQUESTS_PER_REPLY: usize = 256;
 /// A replay that the counters should confirm counts as delivered after this long without them.
 const MAX_REPORT_WAIT: Duration = Duration::from_secs(5 * 60);
-/// The spool selects deliveries from a little before the start of a replay.
-const CONFIRMATION_MARGIN: Duration = Duration::from_secs(5);
 
 /// The writer's side of all replays.
 #[derive(Debug, Default)]
@@ -49,13 +44,6 @@ pub(super) struct ReplayCoordinator {
     durable_links: BTreeSet<String>,
     /// By link, for those with `graphite_web`.
     pub(super) report_coverage: BTreeMap<String, ReportCoverage>,
-}
-
-/// The clock of an agent, according to its latest watermark.
-#[derive(Debug)]
-struct AgentClockSample {
-    time: WallTime,
-    received_at: Instant,
 }
 
 impl ReplayCoordinator {
@@ -302,78 +290,6 @@ impl ReplayCoordinator {
         self.omit_needless_sources(0);
     }
 
-    /// By backlog of this node, the start of the deliveries that a replay needs, or may need soon.
-    pub(super) fn own_copies_needed_since(&self) -> BTreeMap<String, WallTime> {
-        let mut needed_since = BTreeMap::new();
-        for (link, settings) in &self.plan.database_links {
-            let since = match self.replay_start(link) {
-                _ if self.find_ongoing_loss(link).is_some() => WallTime::MIN,
-                Some(start) if settings.is_remote_write() => start - CONFIRMATION_MARGIN,
-                _ => continue,
-            };
-            let own_sources = settings
-                .sources
-                .iter()
-                .filter(|source| source.agent == self.plan.node);
-            needed_since.extend(own_sources.map(|source| (source.backlog.clone(), since)));
-        }
-
-        for source in self.state.replays.iter().flat_map(|replay| &replay.sources) {
-            if source.agent == self.plan.node && source.state.is_pending() {
-                needed_since.insert(source.backlog.clone(), WallTime::MIN);
-            }
-        }
-        needed_since
-    }
-
-    /// A source holds back its own watermark too, but only once the request has reached it.
-    pub(super) fn cap_watermarks(&self, link: &str, watermarks: &mut BTreeMap<String, WallTime>) {
-        // A consumer has only one link.
-        let is_affected = |name: &str| name == link || self.plan.tracks_holders;
-
-        let open_losses = self.state.restarts.iter().filter(|restart| {
-            is_affected(&restart.link) && (restart.is_ongoing || restart.awaits_next_report())
-        });
-        let silences = self.report_coverage.iter().filter(|(name, _)| is_affected(name));
-        let silence_starts = silences.filter_map(|(_, coverage)| coverage.silent_since);
-        if let Some(limit) = open_losses.map(|loss| loss.first_ms).chain(silence_starts).min() {
-            for watermark in watermarks.values_mut() {
-                *watermark = limit.min(*watermark);
-            }
-        }
-
-        for replay in self
-            .state
-            .replays
-            .iter()
-            .filter(|replay| replay.link.as_deref().is_some_and(is_affected))
-        {
-            // The deliveries went on during a reported loss, so its end is far beyond the watermarks.
-            let is_reported = |restart: &GraphiteRestartRecord| {
-                restart.replay == Some(replay.id) && restart.cause.is_reported()
-            };
-            let limit = if self.state.restarts.iter().any(is_reported) {
-                replay.first_ms
-            } else {
-                replay.last_ms
-            };
-
-            for source in replay.sources.iter().filter(|source| source.state.is_pending()) {
-                let Some(UpstreamBacklogRef { origins, .. }) =
-                    self.plan.find_source(&source.agent, &source.backlog)
-                else {
-                    continue;
-                };
-
-                for (origin, watermark) in watermarks.iter_mut() {
-                    if origins.is_empty() || origins.contains(origin) {
-                        *watermark = limit.min(*watermark);
-                    }
-                }
-            }
-        }
-    }
-
     fn finish_recovery_if_done(&mut self, index: usize, now: WallTime) {
         let restart = &mut self.state.restarts[index];
         let Some(replay) = self
@@ -437,254 +353,6 @@ impl ReplayCoordinator {
         restart.replay = Some(replay);
         restart.ended_ms = Some(now);
         restart.reason = None;
-    }
-
-    /// The ID of an operator's replay in which every source has delivered all of `range` again, to the database of `link`
-    /// or else to Graphite.
-    pub(super) fn find_complete_manual_replay(&self, range: TimeRange, link: Option<&str>) -> Option<u32> {
-        let settings = link.and_then(|link| self.plan.database_links.get(link));
-        for replay in self.state.replays.iter().filter(|replay| replay.is_manual()) {
-            let covers_range =
-                replay.first_ms <= range.first && range.last <= replay.last_ms.min(replay.started_ms);
-            let covers_all_sites =
-                replay.is_for_all_sites || replay.sources.len() >= self.plan.manual_sources.len();
-            let covers_database = replay
-                .database
-                .is_none_or(|tag| settings.map_or(tag.is_graphite(), |settings| settings.database == tag));
-            if covers_range
-                && covers_database
-                && covers_all_sites
-                && self.describe_unheld_deliveries(range.first).is_none()
-                && replay
-                    .sources
-                    .iter()
-                    .all(|source| source.state == ReplaySourceState::Done)
-            {
-                return Some(replay.id);
-            }
-        }
-        None
-    }
-
-    pub(super) fn start_manual(
-        &mut self,
-        range: TimeRange,
-        site: Option<&str>,
-        link: Option<&str>,
-        now: WallTime,
-    ) -> Result<u32, String> {
-        let node = &self.plan.node;
-        let (database, manual_sources) = match link.map(|link| self.plan.manual_sources_for(link)) {
-            Some(Some((database, sources))) => (Some(database), sources),
-            Some(None) => return Err(format!("{node} has no such link to a database")),
-            None => (None, self.plan.manual_sources.clone()),
-        };
-        if manual_sources.is_empty() {
-            return Err(format!(
-                "{node} has no Graphite link and no agents to ask: run this command on a consumer, or use `packetboat spool replay`"
-            ));
-        }
-
-        let mut sources = manual_sources.clone();
-        if let Some(site) = site {
-            sources.retain(|source| source.agent == site);
-        }
-        if sources.is_empty() {
-            let mut agents: Vec<_> = manual_sources.iter().map(|source| source.agent.as_str()).collect();
-            agents.dedup();
-            return Err(format!("{node} cannot ask that site: set `--site` to one of {}", agents.join(", ")));
-        }
-
-        // A site that is cut off keeps its replays pending, and must not prevent new ones.
-        let pending_replays = self
-            .state
-            .replays
-            .iter_mut()
-            .filter(|replay| replay.is_manual() && replay.is_pending());
-        for replay in pending_replays.skip(MAX_MANUAL_REPLAYS - 1) {
-            replay.expire_pending_sources();
-        }
-
-        let replay = ReplayRequestProgress {
-            is_for_all_sites: site.is_none(),
-            // A consumer with one database has nothing to leave out.
-            database: database.filter(|_| !self.plan.tracks_holders),
-            ..new_replay(range, &sources, now)
-        };
-        let id = replay.id;
-        self.state.replays.insert(0, replay);
-        if site.is_none() {
-            self.omit_needless_sources(0);
-        }
-        self.needs_saving = true;
-        Ok(id)
-    }
-
-    /// Empty until a watermark has shown the clock of `agent`.
-    pub(super) fn requests_for(&self, agent: &str, now: WallTime) -> Vec<ReplayRequest> {
-        let clock_ms = if agent == self.plan.node {
-            now
-        } else {
-            let Some(clock) = self.clocks.get(agent) else {
-                return Vec::new();
-            };
-            clock.time + clock.received_at.elapsed()
-        };
-
-        let mut requests = Vec::new();
-        for replay in self.state.replays.iter().rev() {
-            if replay.awaits_evidence && agent == self.plan.node && self.plan.has_competitors {
-                continue;
-            }
-
-            let window = replay.link.as_deref().and_then(|link| self.window_of(link));
-            for source in &replay.sources {
-                if source.agent != agent || !source.state.is_pending() {
-                    continue;
-                }
-                requests.push(ReplayRequest {
-                    id: replay.id,
-                    backlog: source.backlog.clone(),
-                    clock_ms,
-                    first_ago_ms: saturating_millis(now.since(replay.first_ms)),
-                    last_ago_ms: saturating_millis(now.since(replay.last_ms)),
-                    lost_ago_ms: saturating_millis(now.since(replay.started_ms)),
-                    window_ms: window.map_or(0, saturating_millis),
-                    database: replay.database.filter(|_| agent != self.plan.node),
-                    is_precaution: replay.is_precaution,
-                });
-            }
-        }
-        requests.truncate(MAX_REQUESTS_PER_REPLY);
-        requests
-    }
-
-    pub(super) fn on_source_report(&mut self, report: &WatermarkMessage, now: WallTime) {
-        if !self.plan.has_manual_source(&report.sender) {
-            return;
-        }
-
-        let clock = AgentClockSample { time: report.sent_at, received_at: Instant::now() };
-        self.clocks.insert(report.sender.clone(), clock);
-
-        let previous_spool = self.state.agent_spools.get(&report.sender);
-        let is_new_spool = previous_spool.is_none_or(|spool| spool.created_ms != report.spool_created_ms);
-        if is_new_spool {
-            let replaced_ms = if previous_spool.is_some() { Some(now) } else { None };
-            let spool = AgentSpoolTimes { created_ms: report.spool_created_ms, replaced_ms };
-            self.state.agent_spools.insert(report.sender.clone(), spool);
-            self.needs_saving = true;
-        }
-
-        if let Some(progress) = &report.replays {
-            self.on_progress(&report.sender, &report.backlog, progress, now);
-            return;
-        }
-
-        // An agent that reports no progress at all cannot replay on request.
-        self.give_up_on_source(&report.sender);
-    }
-
-    pub(super) fn on_progress(
-        &mut self,
-        agent: &str,
-        backlog: &str,
-        reports: &[ReportedReplayProgress],
-        now: WallTime,
-    ) {
-        let spool_replaced_at = self.state.agent_spools.get(agent).and_then(|spool| spool.replaced_ms);
-
-        for replay in &mut self.state.replays {
-            let Some(progress) = reports.iter().find(|progress| progress.id == replay.id) else {
-                continue;
-            };
-            let source = replay
-                .sources
-                .iter_mut()
-                .find(|source| source.agent == agent && source.backlog == backlog);
-            let Some(source) = source else { continue };
-            if !source.state.is_pending() {
-                continue;
-            }
-
-            // An agent that restarts during a replay counts from zero.
-            source.metrics = source.metrics.max(progress.metrics);
-            if progress.remaining < source.remaining {
-                source.progressed_ms = Some(now);
-            }
-            source.remaining = progress.remaining;
-
-            // The source lacks what it has purged, and everything from before its spool was replaced.
-            let purged_until = progress
-                .uncovered_ms
-                .map(|ms| replay.first_ms + Duration::from_millis(ms));
-            let missing_until = match (purged_until, spool_replaced_at) {
-                (Some(purged_until), Some(replaced_at)) => Some(purged_until.max(replaced_at)),
-                (time, None) | (None, time) => time,
-            };
-            source.covered_since_ms = missing_until.filter(|time| *time >= replay.first_ms);
-
-            source.rejected = source.rejected.max(progress.rejected.min(source.metrics));
-            source.state = if !progress.is_done {
-                ReplaySourceState::Sending
-            } else if source.covered_since_ms.is_some() || source.rejected > 0 {
-                ReplaySourceState::Partial
-            } else {
-                ReplaySourceState::Done
-            };
-        }
-    }
-}
-
-impl ReplayRequestProgress {
-    /// Whether an operator started the replay.
-    fn is_manual(&self) -> bool {
-        self.link.is_none()
-    }
-
-    fn has_source(&self, agent: &str) -> bool {
-        self.sources.iter().any(|source| source.agent == agent)
-    }
-
-    /// Stops requesting the replay from the sources that have not finished it.
-    fn expire_pending_sources(&mut self) {
-        for source in &mut self.sources {
-            if source.state.is_pending() {
-                tracing::debug!(agent = source.agent, link = source.backlog, "a replay request has expired");
-                source.state = ReplaySourceState::Expired;
-            }
-        }
-    }
-}
-
-fn new_replay(range: TimeRange, sources: &[UpstreamBacklogRef], now: WallTime) -> ReplayRequestProgress {
-    let initial_progress = |source: &UpstreamBacklogRef| ReplaySourceProgress {
-        agent: source.agent.clone(),
-        backlog: source.backlog.clone(),
-        state: if source.can_replay {
-            ReplaySourceState::Requested
-        } else {
-            ReplaySourceState::Unsupported
-        },
-        metrics: 0,
-        remaining: 0,
-        rejected: 0,
-        covered_since_ms: None,
-        progressed_ms: None,
-    };
-
-    ReplayRequestProgress {
-        id: fastrand::u32(..),
-        link: None,
-        started_ms: now,
-        first_ms: range.first,
-        last_ms: range.last,
-        failed_attempts: 0,
-        is_precaution: false,
-        awaits_evidence: false,
-        is_for_all_sites: false,
-        database: None,
-        sources: sources.iter().map(initial_progress).collect(),
     }
 }
 

@@ -4,6 +4,9 @@ use tokio::time::advance;
 use topology::model::{Endpoint, GraphiteConfirmMode};
 
 use super::*;
+use crate::replay::message::ReportedReplayProgress;
+use crate::replay::plan::UpstreamBacklogRef;
+use crate::watermark::WatermarkMessage;
 
 const WINDOW: Duration = Duration::from_secs(600);
 const START: WallTime = WallTime(1_800_000_000_000);

@@ -1,5 +1,5 @@
 //! The spool I/O for feeds with `acks: broker`: reads which messages this node has processed, and records those that the
-//! broker has lost. `delivery::watermark::reconcile` has the overview.
+//! broker has lost. `watermark::reconcile` has the overview.
 
 use spool::SpoolReadError;
 

@@ -7,6 +7,7 @@ mod acks;
 mod admin;
 mod aggregates;
 mod backlog;
+mod backlog_text;
 mod catch_up;
 mod causes;
 mod certificates;

@@ -7,7 +7,7 @@ use forwarder::pace::CatchUpLimit;
 use forwarder::{LATE_AGE, LinkState, RoundedDuration};
 use spool::{LinkMode, SpoolLinkReport};
 
-use super::backlog::format_backlog;
+use super::backlog_text::format_backlog;
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
 use super::{

@@ -8,6 +8,7 @@ use spool::SpoolLinkReport;
 use topology::humanize::format_thousands;
 
 use super::acks::diagnose_overdue_acks;
+use super::backlog_text::{format_backlog, format_backlog_with_age};
 use super::catch_up::append_pace;
 use super::link_advisor::LinkRemedyAdvisor;
 use super::network::{
@@ -215,29 +216,6 @@ impl Backlog<'_> {
     fn problem(&self, kind: ProblemKind, severity: Severity, text: String, remedy: String) -> StatusProblem {
         let subject = ProblemSubject::Link(self.link.name.clone());
         StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(self.oldest)
-    }
-}
-
-/// The backlog of a link as all views count it. A replay is named separately.
-pub(super) fn format_backlog(report: &SpoolLinkReport) -> String {
-    describe_backlog(report, "")
-}
-
-pub(super) fn format_backlog_with_age(status: &NodeStatus, report: &SpoolLinkReport) -> String {
-    match report.waiting_since_ms {
-        Some(since) => describe_backlog(report, &format!(", oldest {}", format_age(status, since))),
-        None => format_backlog(report),
-    }
-}
-
-fn describe_backlog(report: &SpoolLinkReport, age: &str) -> String {
-    let format_lines = |lines: u64| format_metric_count(lines.cast_signed());
-    match (report.waiting_lines(), report.undelivered_replay_lines()) {
-        (waiting, 0) => format!("{} waiting{age}", format_lines(waiting)),
-        (0, replay) => format!("a replay of {}", format_lines(replay)),
-        (waiting, replay) => {
-            format!("{} waiting{age}, and a replay of {}", format_lines(waiting), format_lines(replay))
-        }
     }
 }
 

@@ -8,9 +8,8 @@ use spool::SpoolLinkReport;
 use topology::humanize::ShellWord;
 use topology::model::BacklogId;
 
-use super::backlog::{
-    diagnose_backlog, format_backlog, format_backlog_with_age, rounded_seconds, slow_link_remedy,
-};
+use super::backlog::{diagnose_backlog, rounded_seconds, slow_link_remedy};
+use super::backlog_text::{format_backlog, format_backlog_with_age};
 use super::catch_up::explain_pace;
 use super::certificates::presents_certificate;
 use super::link_advisor::LinkRemedyAdvisor;

@@ -7,13 +7,13 @@
 //! The pump is generic over its source and sink, and does not open connections. It keeps as many batches in flight as
 //! the sink has capacity for. After a loss, [`PoisonDetector`] may lower that limit.
 
-mod handover;
 mod in_flight;
 #[cfg(test)]
 pub(crate) mod mocks;
 mod pacer;
 mod poison_detector;
 mod reconnect;
+mod release;
 mod retry;
 #[cfg(test)]
 mod tests;
@@ -221,7 +221,7 @@ impl<S: Source, K: Sink> PumpSession<'_, S, K> {
         self.watch.record_omitted_data(lease.omitted);
 
         match self.source.confirm(lease, receipt).await {
-            // The next hop has recovered after a handover. Collecting its other receipts avoids duplicates.
+            // The next hop has recovered after a release. Collecting its other receipts avoids duplicates.
             Err(SourceError::Closed) => self.closing.cancel(),
             result => result?,
         }

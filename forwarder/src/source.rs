@@ -90,8 +90,8 @@ pub trait Source: Send {
 /// A source that competes with other consumers for its batches.
 pub trait SharedSource: Source {
     /// Returns a function that releases all batches to the other consumers. It works even while the pump is blocked.
-    fn handover_trigger(&self) -> HandoverTrigger;
+    fn release_trigger(&self) -> ReleaseTrigger;
 }
 
-/// The function that [`SharedSource::handover_trigger`] returns.
-pub type HandoverTrigger = Box<dyn FnOnce() + Send>;
+/// The function that [`SharedSource::release_trigger`] returns.
+pub type ReleaseTrigger = Box<dyn FnOnce() + Send>;

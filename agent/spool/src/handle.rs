@@ -32,9 +32,9 @@ use crate::handle::pending::{FinishedLease, PendingSpoolWork, ReadAheadRequest};
 use crate::handle::write_request::{CommitResultGuard, QueuedWrite, WriteMemoryPermit};
 use crate::ids::LinkIndex;
 use crate::leases::LinkLeases;
-use crate::retention::SharedEndToEndAckState;
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::losses::InputLoss;
+use crate::unacked::SharedEndToEndAckState;
 use crate::{
     CommitError, DeliveryOutcome, DropReason, LinkMode, LinkSet, Outage, ReaderAckReport, SharedCommitResult,
     Spool, SpoolClosedError, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolReadError, SpoolReport,

@@ -36,7 +36,7 @@
 //! `tables/bodies.rs` reads a body in either form.
 //!
 //! **End-to-end acknowledgements.** A link to a broker can keep its batches until a consumer acknowledges them
-//! (`retention`).
+//! (`unacked`).
 //!
 //! **Replay.** A link can also hold delivered batches, and send them again on request, or if late data may have overwritten
 //! them (`replay`).
@@ -76,7 +76,6 @@ mod peer_batch;
 mod raw_batch;
 mod replay;
 mod report;
-mod retention;
 mod salvage;
 mod seal;
 mod seq_range_set;
@@ -87,6 +86,7 @@ mod startup;
 mod tables;
 mod timestamp_bounds;
 mod transaction;
+mod unacked;
 mod unsent;
 
 use std::collections::{BTreeSet, HashMap};
@@ -140,10 +140,6 @@ pub use replay::ReplayCounters;
 use replay::queue::ReplayQueue;
 pub use replay::request::ReplaySelection;
 pub use report::{SpoolLinkReport, SpoolReport};
-use retention::EndToEndAckTracker;
-pub use retention::ResendStats;
-pub use retention::ledger::ReaderAckReport;
-pub use retention::mode::LinkMode;
 use salvage::SalvageJob;
 pub use seal::SealedBatch;
 pub use seq_range_set::SeqRangeSet;
@@ -175,6 +171,10 @@ pub use transaction::{BucketUpdate, SpoolTransaction};
 use transaction::{
     CommitEffects, DroppedWhileLeased, OutcomeAwaitingSalvage, PeerBatchOutcome, SiteOrderedBatchRef,
 };
+use unacked::EndToEndAckTracker;
+pub use unacked::ResendStats;
+pub use unacked::ledger::ReaderAckReport;
+pub use unacked::mode::LinkMode;
 pub use unsent::{BacklogAcceptTimes, BacklogScan};
 
 /// Approximate bytes written per transaction, excluding batch bodies: four pages in the WAL and the same pages in the
@@ -560,7 +560,7 @@ impl Spool {
             InitializedDatabase::record_epoch_and_links(&mut self.db, &config, &limits, epoch)?;
 
         // Postponed outcomes move to their link's new index, or are discarded with the link.
-        let old_ids = self.hand_over_link_state(&mut links, &config, running);
+        let old_ids = self.carry_over_link_state(&mut links, &config, running);
         self.in_memory
             .postponed_outcomes
             .retain_mut(|OutcomeAwaitingSalvage { link, .. }| {
@@ -607,7 +607,7 @@ impl Spool {
     }
 
     /// Moves retries and leases from the current links to the new `links`. Returns the ids of the replaced links.
-    fn hand_over_link_state(
+    fn carry_over_link_state(
         &mut self,
         links: &mut [SpoolLink],
         config: &SpoolConfig,

@@ -476,16 +476,16 @@ impl Spool {
     ) -> Result<(), rusqlite::Error> {
         report.batches_in_backoff = link.leases.rows_in_backoff().len();
 
-        let retention = &self.in_memory.ack_tracker;
+        let acks = &self.in_memory.ack_tracker;
         if report.unacknowledged_lines() > 0 {
-            report.unacknowledged_since_ms = retention.oldest_confirmation(link.id);
+            report.unacknowledged_since_ms = acks.oldest_confirmation(link.id);
         }
         // An evicted batch has no row that tells its age.
         if report.evicted_lines > 0 {
             report.waiting_since_ms = earliest(report.waiting_since_ms, report.unacknowledged_since_ms);
         }
 
-        report.resent = retention.resends.get(&link.id).copied().unwrap_or_default();
+        report.resent = acks.resends.get(&link.id).copied().unwrap_or_default();
 
         if report.set_aside.batches > 0 {
             report.rejections = self.maintenance.rejections.borrow_mut().get_or_refresh(

@@ -40,11 +40,11 @@ mod reconfigure;
 mod records;
 mod replay;
 mod replay_space;
-mod retention;
 mod salvage;
 mod shards;
 mod siblings;
 mod space_model;
+mod unacked;
 
 /// The first link, and the only one in most tests.
 const LINK: LinkIndex = LinkIndex::FIRST;

@@ -7,9 +7,9 @@ mod drops;
 mod eviction;
 mod outcomes;
 mod replay;
-mod retained;
 mod ring;
 mod seq_records;
+mod unacked;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -23,7 +23,6 @@ use rusqlite::Connection;
 use crate::ids::BatchDeliveryState::{self, Held, Queued};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::leases::recent::RecentBatch;
-use crate::retention::UnackedBatchChanges;
 use crate::sqlite::PAGE_BYTES;
 use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::dead_letters::DeadLetterStore;
@@ -34,6 +33,7 @@ use crate::tables::names::{OriginEpoch, QueueAndOriginTables};
 use crate::tables::seen::{DedupOutcome, SeqSetName};
 use crate::tables::segments;
 use crate::tables::tally::{TallyAccount, TallyChanges};
+use crate::unacked::UnackedBatchChanges;
 use crate::{
     BatchTotals, CachedTableState, DeliveryOutcome, DropReason, GlobalBatchId, PeerBatch, PeerBatchStorage,
     SealedBatch, SpoolConfig, SpoolLink,

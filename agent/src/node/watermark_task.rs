@@ -76,7 +76,7 @@ impl WatermarkTask {
                     biased;
                     () = self.wait_for_drain_change() => true,
                     _ = ticker.tick() => false,
-                    never = self.serve_next_handover_requests(&query_config) => match never {},
+                    never = self.serve_departures(&query_config) => match never {},
                 };
 
                 // `packetboat drain` is waiting for this update.
@@ -88,7 +88,7 @@ impl WatermarkTask {
             stop.run_until_cancelled(next_update).await;
 
             if stop.is_cancelled() {
-                self.hand_over_records(&query_config).await;
+                self.announce_departure(&query_config).await;
             }
 
             let is_save_due = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);

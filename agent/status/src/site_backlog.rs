@@ -1,9 +1,9 @@
 //! Computes the one backlog figure of each site: the metrics that it has accepted and that are not yet in the database,
 //! without replays. No I/O.
 //!
-//! `evidence` has what one node can tell. This module combines the figures of several nodes.
+//! `inputs` has what one node can tell. This module combines the figures of several nodes.
 
-mod evidence;
+mod inputs;
 #[cfg(test)]
 mod tests;
 
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use delivery::BacklogOutlook;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::evidence::BacklogEvidence;
+pub(crate) use self::inputs::BacklogInputs;
 
 /// An estimate starts at the last sign of life, which can be this long before the first metric that is missing.
 const MAX_AGE_ERROR_SECONDS: u64 = 60;

@@ -21,8 +21,8 @@ pub use self::gaps::DeliveryGap;
 use self::gaps::{DeliveryGapHistory, LocalSiteWatermark};
 use self::progress::{OriginDatabaseKey, SiteObservation, SiteProgressTracker};
 pub(crate) use self::progress::{ReplayActivity, STALL_TIMEOUT};
-pub(crate) use self::rating::WriterEvidence;
-use self::rating::{SiteEvidence, rate_site};
+pub(crate) use self::rating::WriterFacts;
+use self::rating::{SiteFacts, rate_site};
 pub use self::rating::{SiteWatermarkStatus, WatermarkView, WriterDelay};
 use crate::silence::LocalOutages;
 
@@ -109,29 +109,29 @@ impl SiteMonitor {
         &self,
         snapshot: &WatermarkSnapshot,
         outages: &LocalOutages,
-        writer: &WriterEvidence,
+        writer: &WriterFacts,
         now: ClockReading,
     ) -> Vec<WatermarkView> {
         let mut views = Vec::new();
         for site in &snapshot.sites {
             let observation = observe_site(site, snapshot, outages, now);
-            views.push(rate_site(&self.collect_evidence(site, &observation, now), writer));
+            views.push(rate_site(&self.collect_facts(site, &observation, now), writer));
         }
         views
     }
 
-    fn collect_evidence(
+    fn collect_facts(
         &self,
         site: &SiteWatermark,
         observation: &SiteObservation,
         now: ClockReading,
-    ) -> SiteEvidence {
+    ) -> SiteFacts {
         let key = &observation.key;
         let site_time = now.wall - observation.clock_lag;
         let local_watermark = self.progress.local_watermark(observation, now);
         let stall_timer = self.progress.stall_timer(observation, now);
 
-        SiteEvidence {
+        SiteFacts {
             origin: site.origin.clone(),
             database: site.database.clone(),
             watermark: site.complete_until,

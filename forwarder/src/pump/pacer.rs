@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::batch::{FRESH_BATCHES_PER_BACKLOG_BATCH, Lane, Lease, Receipt};
 use crate::pace::BandwidthBudget;
 use crate::pace::limiter::{MIN_BACKLOG_SHARE, RateLimit, RateLimiter};
-use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
+use crate::source::{ReleaseTrigger, SharedSource, Source, SourceError};
 
 /// Burst allowance: how far fresh batches may run ahead of the rate limit.
 const BURST_ALLOWANCE: Duration = Duration::from_millis(250);
@@ -243,8 +243,8 @@ impl<S: Source> Source for PacedSource<S> {
 }
 
 impl<S: SharedSource> SharedSource for PacedSource<S> {
-    fn handover_trigger(&self) -> HandoverTrigger {
-        self.source.handover_trigger()
+    fn release_trigger(&self) -> ReleaseTrigger {
+        self.source.release_trigger()
     }
 }
 

@@ -16,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::duration::RoundedDuration;
 use crate::link_error::ClassifyLinkError;
-use crate::pump::handover::HandoverSchedule;
+use crate::pump::release::ReleaseSchedule;
 use crate::pump::{LinkWatch, PoisonDetector, PumpExit, ReconnectBackoff, pump};
 use crate::sink::{Sink, SinkError};
-use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
+use crate::source::{ReleaseTrigger, SharedSource, Source, SourceError};
 
 /// How long the driver of a dropped source may take to send its last confirmations. The driver has its own shorter
 /// timeout, so this only guards against a hung driver.
@@ -174,7 +174,7 @@ pub async fn consume_with_reconnect<O, C, S, F>(
     let mut sinks = SinkSupervisor {
         reconnector: Reconnector::new(open_sink, sink_retry),
         watch,
-        handovers: HandoverSchedule::default(),
+        releases: ReleaseSchedule::default(),
     };
     let mut sources = Reconnector::new(subscribe, subscribe_retry);
 
@@ -240,7 +240,7 @@ async fn run_with_failback<T, C: Connect>(
 struct SinkSupervisor<'a, O> {
     reconnector: Reconnector<O>,
     watch: &'a LinkWatch,
-    handovers: HandoverSchedule,
+    releases: ReleaseSchedule,
 }
 
 impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
@@ -252,21 +252,21 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
         poison_detector: &mut PoisonDetector,
         stop: &CancellationToken,
     ) -> PumpExit {
-        let mut handover = Some(source.handover_trigger());
+        let mut release = Some(source.release_trigger());
         let mut stuck_since = None;
 
         loop {
-            // After a handover, the subscription has no session and only probes the sink.
-            if handover.is_some() {
+            // After a release, the subscription has no session and only probes the sink.
+            if release.is_some() {
                 self.watch.on_connected(poison_detector.is_every_batch_rejected());
             }
 
             let stop_session = stop.child_token();
             let pumping = pump(&mut source, &mut sink, poison_detector, self.watch, &stop_session);
             let hand_over_if_hung = async {
-                if handover.is_some() {
-                    self.handovers.wait_for_hung_sink(self.watch).await;
-                    hand_over_messages(&mut handover, &mut self.handovers, self.watch);
+                if release.is_some() {
+                    self.releases.wait_for_hung_sink(self.watch).await;
+                    release_messages(&mut release, &mut self.releases, self.watch);
                 }
                 pending::<Infallible>().await
             };
@@ -291,7 +291,7 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
 
             let stuck_since = *stuck_since.get_or_insert_with(Instant::now);
             match stop
-                .run_until_cancelled(self.reopen_sink_with_handover(&mut handover, stuck_since))
+                .run_until_cancelled(self.reopen_sink_with_release(&mut release, stuck_since))
                 .await
             {
                 Some(next_sink) => sink = next_sink,
@@ -300,36 +300,32 @@ impl<O: Connect<Session: Sink>> SinkSupervisor<'_, O> {
         }
     }
 
-    /// Opens the next sink, and hands over the messages if that takes too long. No sink has accepted anything since
+    /// Opens the next sink, and releases the messages if that takes too long. No sink has accepted anything since
     /// `stuck_since`.
-    async fn reopen_sink_with_handover(
+    async fn reopen_sink_with_release(
         &mut self,
-        handover: &mut Option<HandoverTrigger>,
+        release: &mut Option<ReleaseTrigger>,
         stuck_since: Instant,
     ) -> O::Session {
         let mut connecting = pin!(self.reconnector.connect_with_backoff(self.watch));
         tokio::select! {
             biased;
             sink = &mut connecting => return sink,
-            () = sleep_until(self.handovers.deadline_after_failure(stuck_since)) => {}
+            () = sleep_until(self.releases.deadline_after_failure(stuck_since)) => {}
         }
 
-        hand_over_messages(handover, &mut self.handovers, self.watch);
+        release_messages(release, &mut self.releases, self.watch);
         connecting.await
     }
 }
 
 /// Hands a subscription's messages over to other consumers, unless its `trigger` was already used.
-fn hand_over_messages(
-    trigger: &mut Option<HandoverTrigger>,
-    schedule: &mut HandoverSchedule,
-    watch: &LinkWatch,
-) {
+fn release_messages(trigger: &mut Option<ReleaseTrigger>, schedule: &mut ReleaseSchedule, watch: &LinkWatch) {
     let Some(hand_over) = trigger.take() else { return };
 
     tracing::debug!(link = watch.name(), "handing the messages over to other consumers");
     hand_over();
-    schedule.record_handover(Instant::now());
+    schedule.record_release(Instant::now());
 }
 
 /// Runs a subscription's driver concurrently with `pumping`, which drops the subscription when it completes. Cancelling

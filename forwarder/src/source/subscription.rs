@@ -38,7 +38,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::batch::{Lease, LeaseKey, Receipt};
 use crate::clock::Clock;
 use crate::pace::CatchUpPacer;
-use crate::source::{HandoverTrigger, SharedSource, Source, SourceError};
+use crate::source::{ReleaseTrigger, SharedSource, Source, SourceError};
 use crate::stomp::StompClientConnection;
 
 mod batches;
@@ -110,7 +110,7 @@ struct SharedSubscriptionState {
     /// Set by the subscription: the number of messages that it has fully leased.
     leased_messages: AtomicU64,
     /// Cancelled by the subscription when its messages must return to the upstream.
-    handover: CancellationToken,
+    release: CancellationToken,
     /// Cancelled by the driver at the first message or receipt.
     accepted: CancellationToken,
     /// Cancelled when the subscription is dropped.
@@ -325,9 +325,9 @@ impl StompSubscription {
 }
 
 impl SharedSource for StompSubscription {
-    fn handover_trigger(&self) -> HandoverTrigger {
-        let handover = self.shared.handover.clone();
-        Box::new(move || handover.cancel())
+    fn release_trigger(&self) -> ReleaseTrigger {
+        let release = self.shared.release.clone();
+        Box::new(move || release.cancel())
     }
 }
 

@@ -3,7 +3,7 @@
 use forwarder::Lane;
 use forwarder::wire::SendSeq;
 
-use crate::retention::ledger::LinkCondition;
+use crate::unacked::ledger::LinkCondition;
 
 /// A summary of a link's unacknowledged messages. The spool updates it once per second.
 #[derive(Debug, Clone, Default)]

@@ -252,13 +252,13 @@ impl SpoolTransaction<'_> {
     }
 
     /// Counts the `rows` that are in `state` as delivered, and records their sequence numbers as confirmed. Batches
-    /// that stay in the spool also count in `retention_account`.
+    /// that stay in the spool also count in `kept_account`.
     fn record_confirmed_rows(
         &mut self,
         link: LinkIndex,
         state: BatchDeliveryState,
         rows: &RangeInclusive<BatchRowId>,
-        retention_account: Option<TallyAccount>,
+        kept_account: Option<TallyAccount>,
     ) -> Result<(), rusqlite::Error> {
         let link_id = self.links[link].id;
         for group in self.deliveries_by_epoch(link_id, state, rows)? {
@@ -270,7 +270,7 @@ impl SpoolTransaction<'_> {
                 TallyAccount::Delivered,
                 amount,
             );
-            if let Some(account) = retention_account {
+            if let Some(account) = kept_account {
                 self.tallies.add(link_id, &origin, account, amount);
             }
 

@@ -30,20 +30,20 @@ impl WatermarkTask {
     }
 
     /// Queries the competing consumers whenever one of them is shutting down.
-    pub(super) async fn serve_next_handover_requests(
+    pub(super) async fn serve_departures(
         &self,
         config: &watch::Receiver<CompetitorQueryConfig>,
     ) -> Infallible {
         loop {
             let query = self.sync_competitor_snapshots(config, SNAPSHOT_ENDPOINT);
-            self.watermark_tracker.serve_next_handover_request(query).await;
+            self.watermark_tracker.serve_next_departure(query).await;
             sleep(MIN_DEPARTURE_QUERY_INTERVAL).await;
         }
     }
 
     /// Has the competing consumers fetch this node's records before it shuts down.
-    pub(super) async fn hand_over_records(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
-        let are_records_needed = self.updater.load_handover_if_needed().await;
+    pub(super) async fn announce_departure(&self, config: &watch::Receiver<CompetitorQueryConfig>) {
+        let are_records_needed = self.updater.load_records_for_departure().await;
         if are_records_needed {
             self.sync_competitor_snapshots(config, DEPARTURE_ENDPOINT).await;
         }

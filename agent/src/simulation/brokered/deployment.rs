@@ -232,7 +232,7 @@ impl SimulatedDeployment {
         node.running.stop_tasks().await.unwrap();
         node.spool.flush_to_links().await.unwrap();
 
-        node.watermark_task.updater.load_handover_if_needed().await;
+        node.watermark_task.updater.load_records_for_departure().await;
         node.save_watermarks().await;
         self.query_competitors();
 

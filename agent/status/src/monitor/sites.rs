@@ -10,8 +10,8 @@ use spool::SpoolReport;
 use super::NodeMonitor;
 use crate::next_hop::NextHopKind;
 use crate::silence::LocalOutages;
-use crate::site_backlog::{BacklogEvidence, SiteBacklog, SiteBacklogView};
-use crate::sites::{ReplayActivity, SavedSiteHistory, SiteMonitor, WatermarkView, WriterEvidence};
+use crate::site_backlog::{BacklogInputs, SiteBacklog, SiteBacklogView};
+use crate::sites::{ReplayActivity, SavedSiteHistory, SiteMonitor, WatermarkView, WriterFacts};
 use crate::{NodeKind, SpoolForecastView, health};
 
 impl NodeMonitor {
@@ -49,7 +49,7 @@ impl NodeMonitor {
         let Some(spool) = &state.latest_report else {
             return OriginOutlooks::new();
         };
-        BacklogEvidence { watermarks, spool, forecast: &state.forecast, now: now.wall }.outlooks(&[outlet])
+        BacklogInputs { watermarks, spool, forecast: &state.forecast, now: now.wall }.outlooks(&[outlet])
     }
 
     /// The backlog of each site for which this node has the whole figure, and the node's own backlog in its spool.
@@ -67,8 +67,8 @@ impl NodeMonitor {
         });
 
         let forecast = &self.lock_state().forecast;
-        let evidence = BacklogEvidence { watermarks, spool, forecast, now };
-        (evidence.site_backlogs(&outlets, &modes), evidence.spool_backlog(&outlets))
+        let inputs = BacklogInputs { watermarks, spool, forecast, now };
+        (inputs.site_backlogs(&outlets, &modes), inputs.spool_backlog(&outlets))
     }
 
     pub(super) fn watermark_snapshot(&self, now: ClockReading) -> WatermarkSnapshot {
@@ -119,7 +119,7 @@ impl NodeMonitor {
         spool: &SpoolReport,
         now: ClockReading,
     ) -> Vec<WatermarkView> {
-        let mut writer = WriterEvidence {
+        let mut writer = WriterFacts {
             node: self.components().node.name.clone(),
             drain_seconds: self.drain_seconds_by_node(spool, now),
             rejected_sites: HashSet::new(),

@@ -73,7 +73,7 @@ fn outlooks(node: &WatermarkTestNode, queued_lines: i64, second: i64) -> OriginO
     };
 
     let spool = &SpoolReport { links: vec![link], ..SpoolReport::default() };
-    BacklogEvidence {
+    BacklogInputs {
         watermarks,
         spool,
         forecast: &SpoolForecast::default(),
@@ -141,13 +141,13 @@ fn batches_that_a_rule_or_a_ring_has_changed_still_count_for_their_site() {
         ..SpoolReport::default()
     };
 
-    let evidence = BacklogEvidence {
+    let inputs = BacklogInputs {
         watermarks,
         spool,
         forecast: &SpoolForecast::default(),
         now: at(1),
     };
-    assert_eq!(evidence.outlooks(&[&watermarks.plan.outlets[0]])["us"].waiting_metrics, 637);
+    assert_eq!(inputs.outlooks(&[&watermarks.plan.outlets[0]])["us"].waiting_metrics, 637);
 }
 
 fn link_report(name: &str, accepted_lines: i64, lines: i64) -> SpoolLinkReport {
@@ -184,9 +184,9 @@ agents: { us: { forward: [{ name: a, to: 'graphite://a' }, { name: b, to: 'graph
         ];
         forecast.update(&spool, &[], ClockReading { wall: at(10), wall_offset: ClockOffset(0) });
 
-        let evidence = BacklogEvidence { watermarks, spool: &spool, forecast: &forecast, now: at(10) };
+        let inputs = BacklogInputs { watermarks, spool: &spool, forecast: &forecast, now: at(10) };
         assert_eq!(
-            evidence.spool_backlog(&outlets).unwrap().metrics,
+            inputs.spool_backlog(&outlets).unwrap().metrics,
             expected,
             "{lines_per_link} {queued_lines:?}"
         );

@@ -85,7 +85,7 @@ pub enum WriterDelay {
 
 /// What the watermarks show about one origin in one database.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SiteEvidence {
+pub(super) struct SiteFacts {
     pub(super) origin: String,
     pub(super) database: String,
     pub(super) watermark: Option<WallTime>,
@@ -119,7 +119,7 @@ pub(super) struct SiteEvidence {
 
 /// The facts that a writer knows about its sites from sources other than watermarks.
 #[derive(Debug, Default)]
-pub(crate) struct WriterEvidence {
+pub(crate) struct WriterFacts {
     /// The name of the writer.
     pub(crate) node: String,
     /// The time until the backlog has drained, for each node that has recently reported a shrinking one. A watermark
@@ -149,7 +149,7 @@ impl WatermarkBlockage {
 }
 
 /// Decides the state of a site, and explains any delay.
-pub(super) fn rate_site(site: &SiteEvidence, writer: &WriterEvidence) -> WatermarkView {
+pub(super) fn rate_site(site: &SiteFacts, writer: &WriterFacts) -> WatermarkView {
     match site.lag {
         Some(lag) if lag < BEHIND_THRESHOLD => rate_recent_watermark(site, lag, writer),
         Some(_) => rate_late_watermark(site, writer),
@@ -164,7 +164,7 @@ pub(super) fn rate_site(site: &SiteEvidence, writer: &WriterEvidence) -> Waterma
 }
 
 /// Rates a site that is current, unless batches are set aside.
-fn rate_recent_watermark(site: &SiteEvidence, lag: Duration, writer: &WriterEvidence) -> WatermarkView {
+fn rate_recent_watermark(site: &SiteFacts, lag: Duration, writer: &WriterFacts) -> WatermarkView {
     if let Some((node, delay)) = &site.set_aside
         && lag + *delay >= BEHIND_THRESHOLD
     {
@@ -194,7 +194,7 @@ fn rate_recent_watermark(site: &SiteEvidence, lag: Duration, writer: &WriterEvid
 }
 
 /// Rates a site that is behind or stalled.
-fn rate_late_watermark(site: &SiteEvidence, writer: &WriterEvidence) -> WatermarkView {
+fn rate_late_watermark(site: &SiteFacts, writer: &WriterFacts) -> WatermarkView {
     let is_progressing = !site.has_stall_timer_expired;
     let at_writer = |reason| WatermarkBlockage::at(&writer.node, reason);
 
@@ -251,7 +251,7 @@ fn rate_late_watermark(site: &SiteEvidence, writer: &WriterEvidence) -> Watermar
 }
 
 /// The nearest node that holds back the watermark of `site`.
-fn find_blockage(site: &SiteEvidence, writer: &WriterEvidence) -> WatermarkBlockage {
+fn find_blockage(site: &SiteFacts, writer: &WriterFacts) -> WatermarkBlockage {
     if let Some(blockage) = &site.late_feed {
         return blockage.clone();
     }
@@ -263,7 +263,7 @@ fn find_blockage(site: &SiteEvidence, writer: &WriterEvidence) -> WatermarkBlock
     WatermarkBlockage::at(&writer.node, format!("its metrics are queued or set aside at {}", writer.node))
 }
 
-fn plain_view(site: &SiteEvidence, state: SiteWatermarkStatus) -> WatermarkView {
+fn plain_view(site: &SiteFacts, state: SiteWatermarkStatus) -> WatermarkView {
     WatermarkView {
         origin: site.origin.clone(),
         database: site.database.clone(),
@@ -275,11 +275,7 @@ fn plain_view(site: &SiteEvidence, state: SiteWatermarkStatus) -> WatermarkView 
     }
 }
 
-fn delayed_view(
-    site: &SiteEvidence,
-    state: SiteWatermarkStatus,
-    blockage: WatermarkBlockage,
-) -> WatermarkView {
+fn delayed_view(site: &SiteFacts, state: SiteWatermarkStatus, blockage: WatermarkBlockage) -> WatermarkView {
     WatermarkView {
         waits_for: Some(blockage.reason),
         blocked_at: Some(blockage.node),
@@ -296,42 +292,42 @@ mod tests {
 
     const TEN_MINUTES: Duration = Duration::from_secs(600);
 
-    fn consumer() -> WriterEvidence {
-        WriterEvidence { node: "c".to_owned(), ..WriterEvidence::default() }
+    fn consumer() -> WriterFacts {
+        WriterFacts { node: "c".to_owned(), ..WriterFacts::default() }
     }
 
-    fn silent_site() -> SiteEvidence {
-        SiteEvidence {
+    fn silent_site() -> SiteFacts {
+        SiteFacts {
             origin: "sa".to_owned(),
             database: "g".to_owned(),
             lag: Some(TEN_MINUTES),
             has_stall_timer_expired: true,
             late_feed: Some(WatermarkBlockage::at("sa", "no watermark".to_owned())),
-            ..SiteEvidence::default()
+            ..SiteFacts::default()
         }
     }
 
     #[test]
     fn only_a_shrinking_backlog_at_the_blocking_node_ends_a_stall() {
         for (draining_node, expected) in [("sa", (Behind, Some(600))), ("us", (Stalled, None))] {
-            let writer = WriterEvidence {
+            let writer = WriterFacts {
                 drain_seconds: [(draining_node.to_owned(), 600)].into(),
                 ..consumer()
             };
 
-            let view = rate_site(&SiteEvidence { is_advancing: true, ..silent_site() }, &writer);
+            let view = rate_site(&SiteFacts { is_advancing: true, ..silent_site() }, &writer);
             assert_eq!((view.state, view.eta_seconds), expected);
         }
     }
 
     #[test]
     fn a_new_outage_ends_the_eta_of_a_catch_up() {
-        let site = SiteEvidence {
+        let site = SiteFacts {
             has_stall_timer_expired: false,
             eta: Some(TEN_MINUTES),
             ..silent_site()
         };
-        let writer = WriterEvidence { drain_seconds: [("sa".to_owned(), 600)].into(), ..consumer() };
+        let writer = WriterFacts { drain_seconds: [("sa".to_owned(), 600)].into(), ..consumer() };
 
         for writer in [consumer(), writer] {
             let view = rate_site(&site, &writer);
@@ -341,13 +337,13 @@ mod tests {
 
     #[test]
     fn the_pace_of_the_writer_does_not_explain_a_site_that_cannot_follow_it() {
-        let writer = WriterEvidence {
+        let writer = WriterFacts {
             catch_up_limits: [("g".to_owned(), CatchUpLimit::Cache)].into(),
             ..consumer()
         };
 
         let limits = [false, true].map(|keeps_own_pace| {
-            rate_site(&SiteEvidence { keeps_own_pace, ..silent_site() }, &writer).catch_up_limit
+            rate_site(&SiteFacts { keeps_own_pace, ..silent_site() }, &writer).catch_up_limit
         });
         assert_eq!(limits, [Some(CatchUpLimit::Cache), Some(CatchUpLimit::NoFeedback)]);
     }
@@ -355,7 +351,7 @@ mod tests {
     #[test]
     fn an_outage_of_the_writer_excuses_only_a_site_that_had_not_stalled() {
         for (has_stall_timer_expired, state, node) in [(false, Behind, "c"), (true, Stalled, "sa")] {
-            let site = SiteEvidence {
+            let site = SiteFacts {
                 has_stall_timer_expired,
                 is_hidden_by_writer_outage: true,
                 ..silent_site()
@@ -368,12 +364,12 @@ mod tests {
 
     #[test]
     fn set_aside_batches_stall_a_site_only_if_most_of_its_metrics_are_rejected() {
-        let site = SiteEvidence {
+        let site = SiteFacts {
             lag: Some(Duration::ZERO),
             set_aside: Some(("c".to_owned(), TEN_MINUTES)),
             ..silent_site()
         };
-        let rejecting_writer = WriterEvidence {
+        let rejecting_writer = WriterFacts {
             rejected_sites: [("sa".to_owned(), "g".to_owned())].into(),
             ..consumer()
         };
@@ -386,8 +382,8 @@ mod tests {
 
     #[test]
     fn a_writer_that_waits_for_a_replay_is_not_blamed() {
-        let site = SiteEvidence { late_feed: None, ..silent_site() };
-        let waiting_writer = WriterEvidence { replaying_agents: ["sa".to_owned()].into(), ..consumer() };
+        let site = SiteFacts { late_feed: None, ..silent_site() };
+        let waiting_writer = WriterFacts { replaying_agents: ["sa".to_owned()].into(), ..consumer() };
 
         let blamed = [consumer(), waiting_writer].map(|writer| rate_site(&site, &writer).blocked_at.unwrap());
         assert_eq!(blamed, ["c", "sa"]);

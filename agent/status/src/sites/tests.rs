@@ -75,9 +75,9 @@ impl TestNode {
     }
 
     fn views(&self, wall: WallTime) -> Vec<WatermarkView> {
-        let writer = WriterEvidence {
+        let writer = WriterFacts {
             node: self.watermark_tracker.plan().node.clone(),
-            ..WriterEvidence::default()
+            ..WriterFacts::default()
         };
         let now = ClockReading { wall, wall_offset: self.wall_offset };
         self.sites.rate(&self.snapshot(wall), &self.outages, &writer, now)

@@ -11,10 +11,10 @@ use super::*;
 use crate::batch::{Lease, LeaseKey, Receipt};
 use crate::link_error::LinkErrorKind;
 use crate::pump::LinkState;
-use crate::pump::handover::{HANDOVER_TIMEOUT, HUNG_SINK_TIMEOUT, MAX_HANDOVER_INTERVAL};
 use crate::pump::mocks::{
     MockSource, MockUpstream, MockUpstreamAction, MockUpstreamScript, MockUpstreamSession, new_link_watch,
 };
+use crate::pump::release::{HUNG_SINK_TIMEOUT, MAX_RELEASE_INTERVAL, RELEASE_TIMEOUT};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
@@ -243,10 +243,10 @@ impl Source for MockSubscription {
 }
 
 impl SharedSource for MockSubscription {
-    fn handover_trigger(&self) -> HandoverTrigger {
+    fn release_trigger(&self) -> ReleaseTrigger {
         let log = self.log.clone();
         let begin = self.begin;
-        Box::new(move || record_event(&log, begin, "handed over"))
+        Box::new(move || record_event(&log, begin, "released"))
     }
 }
 
@@ -509,18 +509,18 @@ impl MockUpstreamScript for FailsOnEveryBatch {
 /// Other consumers may have a working database, but brokers limit redeliveries.
 #[tokio::test(start_paused = true)]
 async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
-    let handover_times = |run: &ConsumerRunResult| -> Vec<u64> {
-        let handovers = run.log.iter().filter(|(event, _)| *event == "handed over");
-        handovers.map(|(_, second)| *second).collect()
+    let release_times = |run: &ConsumerRunResult| -> Vec<u64> {
+        let releases = run.log.iter().filter(|(event, _)| *event == "released");
+        releases.map(|(_, second)| *second).collect()
     };
 
     let rejecting_run = drain_for(Duration::from_secs(3000), &[], FailsOnEveryBatch).await;
-    assert_eq!(handover_times(&rejecting_run), vec![HANDOVER_TIMEOUT.as_secs()]);
+    assert_eq!(release_times(&rejecting_run), vec![RELEASE_TIMEOUT.as_secs()]);
     assert_eq!(rejecting_run.count("subscribed"), 1);
 
-    // The interval between handovers grows with each subscription.
+    // The interval between releases grows with each subscription.
     let resubscribing_run = drain_for(Duration::from_secs(20_000), &[100; 100], FailsOnEveryBatch).await;
-    let intervals: Vec<u64> = handover_times(&resubscribing_run)
+    let intervals: Vec<u64> = release_times(&resubscribing_run)
         .windows(2)
         .map(|pair| pair[1] - pair[0])
         .collect();
@@ -528,14 +528,14 @@ async fn messages_that_no_sink_accepts_are_handed_over_with_backoff() {
     assert!(
         intervals
             .last()
-            .is_some_and(|last| *last >= MAX_HANDOVER_INTERVAL.as_secs()),
+            .is_some_and(|last| *last >= MAX_RELEASE_INTERVAL.as_secs()),
         "{intervals:?}"
     );
 
-    // Each sink accepts one batch, so the handover timeout never expires.
+    // Each sink accepts one batch, so the release timeout never expires.
     let intermittent_run =
         drain_for(Duration::from_secs(400), &[], IntermittentUpstream { pause_seconds: 20, step: 0 }).await;
-    assert_eq!(handover_times(&intermittent_run).len(), 0);
+    assert_eq!(release_times(&intermittent_run).len(), 0);
     assert!(intermittent_run.model.batches().released > 10);
 }
 
@@ -646,7 +646,7 @@ async fn the_sink_finishes_its_writes_before_a_lost_subscription_is_renewed() {
 async fn a_session_lost_while_graphite_hangs_releases_all_leases() {
     let run = drain_for(TEST_TIMEOUT / 2, &[1200], UnresponsiveUpstream).await;
 
-    assert_eq!(run.log[2..4], [("handed over", HUNG_SINK_TIMEOUT.as_secs()), ("lost", 1200)]);
+    assert_eq!(run.log[2..4], [("released", HUNG_SINK_TIMEOUT.as_secs()), ("lost", 1200)]);
     assert_eq!(run.count("connect"), 2);
     assert_eq!(run.count("subscribed"), 2);
     assert_eq!(run.model.batches().queued.len(), 20);

@@ -74,7 +74,7 @@ pub enum SubscriptionExit {
     AckTimeout(Duration),
     /// The next hop accepted nothing, and another consumer's next hop may be working.
     #[error("the next hop is not accepting batches, so the messages were requeued")]
-    HandedOver,
+    Released,
     /// The session reached its idle timeout.
     #[error("the session is idle; resubscribing")]
     Idle,
@@ -86,7 +86,7 @@ pub enum SubscriptionExit {
 impl SubscriptionExit {
     /// Whether the session was closed only to return its messages.
     pub(super) fn is_requeue(&self) -> bool {
-        matches!(self, Self::AckTimeout(_) | Self::HandedOver | Self::Idle)
+        matches!(self, Self::AckTimeout(_) | Self::Released | Self::Idle)
     }
 }
 
@@ -309,7 +309,7 @@ impl SubscriptionDriver {
             tokio::select! {
                 biased;
                 () = self.shared.closing.cancelled() => return SubscriptionExit::Closed,
-                () = self.shared.handover.cancelled() => return SubscriptionExit::HandedOver,
+                () = self.shared.release.cancelled() => return SubscriptionExit::Released,
 
                 1.. = self.outcomes.recv_many(&mut outcomes, MAX_ACKS_PER_WRITE) => {
                     for (key, outcome) in outcomes {

@@ -11,13 +11,13 @@
 //! If B's records are gone before A has fetched them, A cannot tell whether B wrote 2 and 4 or the broker lost them.
 //! These messages then count as unverified rather than lost.
 //!
-//! # Handover at shutdown
+//! # Departure
 //!
 //! B cannot be queried once it has stopped, so it asks A to fetch its records one last time:
 //!
 //! 1. B requests `/marks.json?leaving` from A.
 //! 2. A's HTTP handler calls `sync_with_departing_competitor`, which wakes A's watermark updater task.
-//! 3. That task, in `serve_next_handover_request`, queries all competing consumers, including B.
+//! 3. That task, in `serve_next_departure`, queries all competing consumers, including B.
 //! 4. A's HTTP handler responds, and B continues its shutdown.
 
 use std::collections::HashMap;
@@ -83,7 +83,7 @@ impl WatermarkTracker {
         state.reconciliation.query_errors = query_errors;
     }
 
-    /// The HTTP handler's side of the handover at shutdown: asks the watermark updater to query the competing consumers
+    /// The HTTP handler's side of a departure: asks the watermark updater to query the competing consumers
     /// now, and waits until it has done so. The caller must apply a timeout.
     pub async fn sync_with_departing_competitor(&self) {
         // Subscribe before waking the updater, because a receiver misses a completion from before it subscribed.
@@ -92,10 +92,10 @@ impl WatermarkTracker {
         completion.changed().await.ok();
     }
 
-    /// The watermark updater's side of the handover at shutdown: waits for a call to
+    /// The watermark updater's side of a departure: waits for a call to
     /// [`Self::sync_with_departing_competitor`], runs `query` to fetch the snapshots, and then lets that call
     /// return.
-    pub async fn serve_next_handover_request(&self, query: impl Future<Output = ()>) {
+    pub async fn serve_next_departure(&self, query: impl Future<Output = ()>) {
         // Clone the handle, so that the lock is not held during the wait.
         let departure = Arc::clone(&self.0.lock().reconciliation.competitor_departing);
         departure.notified().await;

@@ -46,7 +46,7 @@ impl WatermarkUpdater {
 
     /// Loads the records of the messages that no watermark has listed yet, so that the competing consumers can continue
     /// without this node. Returns whether they need them.
-    pub async fn load_handover_if_needed(&self) -> bool {
+    pub async fn load_records_for_departure(&self) -> bool {
         let plan = self.watermark_tracker.plan();
         let shared_feeds: Vec<_> = plan
             .feeds
@@ -65,7 +65,7 @@ impl WatermarkUpdater {
 
             let key = InboundFeedKey::new(&feed.sender, &feed.backlog);
             if let Some(lookup) = self.watermark_tracker.unreconciled_messages(&key, &runs) {
-                // After a spool error, hand over the records that are already in memory.
+                // After a spool error, offer the records that are already in memory.
                 self.load_processed_seqs(lookup).await.ok();
             }
         }

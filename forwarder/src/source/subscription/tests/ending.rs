@@ -82,7 +82,7 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
             let first = subscription.lease().await.unwrap();
             let second = subscription.lease().await.unwrap();
             if hands_over {
-                subscription.handover_trigger()();
+                subscription.release_trigger()();
             }
             sleep(UNACKED_MESSAGE_TIMEOUT * 100).await;
 
@@ -115,7 +115,7 @@ async fn returned_messages_are_retried_until_the_next_hop_accepts_one() {
         let commands: Vec<_> = frames.iter().map(MockPeerFrame::command).collect();
         assert_eq!(commands, ["SUBSCRIBE", "UNSUBSCRIBE", "DISCONNECT"]);
         let expected = if hands_over {
-            SubscriptionExit::HandedOver
+            SubscriptionExit::Released
         } else {
             SubscriptionExit::AckTimeout(UNACKED_MESSAGE_TIMEOUT)
         };

@@ -13,14 +13,14 @@ use super::{SiteBacklog, SiteBacklogView};
 use crate::forecast::SpoolForecast;
 
 /// The inputs from which a node computes site backlogs: its feeds, its spool and its rates.
-pub(crate) struct BacklogEvidence<'a> {
+pub(crate) struct BacklogInputs<'a> {
     pub(crate) watermarks: &'a WatermarkSnapshot,
     pub(crate) spool: &'a SpoolReport,
     pub(crate) forecast: &'a SpoolForecast,
     pub(crate) now: WallTime,
 }
 
-impl BacklogEvidence<'_> {
+impl BacklogInputs<'_> {
     /// The backlogs that this node knows in full. `outlets` must omit the best-effort copies.
     pub(crate) fn site_backlogs(
         &self,

@@ -9,11 +9,11 @@ use forwarder::wire::SendSeq;
 use super::{SameEpochDeliveries, SpoolTransaction};
 use crate::ids::BatchDeliveryState::Unacknowledged;
 use crate::ids::{BatchRowId, LinkRowId};
-use crate::retention::ResentBatch;
-use crate::retention::ledger::{AckWaitOutcome, EndToEndAckDecision};
 use crate::tables::losses::{self, InputLoss};
 use crate::tables::tally::TallyAccount;
 use crate::tables::{evicted, links, unacknowledged};
+use crate::unacked::ResentBatch;
+use crate::unacked::ledger::{AckWaitOutcome, EndToEndAckDecision};
 use crate::{BatchTotals, DeletedUnackedMetrics, DropReason, SpoolLink, SpoolLinkConfig};
 
 impl<'a> SpoolTransaction<'a> {
@@ -28,7 +28,7 @@ impl<'a> SpoolTransaction<'a> {
             let outcome = decision.outcome;
 
             for batch in unacknowledged::find_by_send_seq(self.tx, link, &decision.rows, decision.send_seq)? {
-                tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "retention ended");
+                tracing::debug!(batch = %batch.id, link = self.link_name(link), ?outcome, "no longer awaiting an acknowledgement");
                 if outcome == AckWaitOutcome::Acknowledged {
                     self.hold_or_remove_acked(link, batch.id, now)?;
                     delivered_ids.push(batch.id);

@@ -1,8 +1,8 @@
-//! Decides when a reader whose sink is down or hung returns its messages, so that competing consumers can deliver them.
+//! Decides when a reader whose sink is down or hung releases its messages, so that competing consumers can deliver them.
 //!
-//! Each handover counts against the broker's redelivery limit. A subscription hands over at most once, and is renewed
+//! Each release counts against the broker's redelivery limit. A subscription releases its messages at most once, and is renewed
 //! only after the sink has accepted a batch. Until the reader has caught up, the same messages may be affected again,
-//! so further handovers back off exponentially.
+//! so further releases back off exponentially.
 
 use std::time::Duration;
 
@@ -10,43 +10,43 @@ use tokio::time::{Instant, sleep};
 
 use super::LinkWatch;
 
-/// Messages are handed over this long after a sink has failed, unless another sink accepts some.
-pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Messages are handed over once a connected sink has made no progress for this long. A Graphite pool needs up to 35 s
+/// Messages are released this long after a sink has failed, unless another sink accepts some.
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Messages are released once a connected sink has made no progress for this long. A Graphite pool needs up to 35 s
 /// to fail over by itself.
 pub(super) const HUNG_SINK_TIMEOUT: Duration = Duration::from_secs(45);
-/// The interval between handovers starts at one minute and doubles up to this limit.
-pub(super) const MAX_HANDOVER_INTERVAL: Duration = Duration::from_secs(3600);
-const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval between releases starts at one minute and doubles up to this limit.
+pub(super) const MAX_RELEASE_INTERVAL: Duration = Duration::from_secs(3600);
+const MIN_RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a connected sink is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A reader has caught up only if its sink has lasted this long, and no batch has been in flight for half as long.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(20);
 
-/// The handovers of one lane since it has last caught up.
+/// The releases of one lane since it has last caught up.
 #[derive(Default)]
-pub(super) struct HandoverSchedule {
-    /// The earliest time for another handover.
+pub(super) struct ReleaseSchedule {
+    /// The earliest time for another release.
     next_allowed_at: Option<Instant>,
     interval: Duration,
 }
 
-impl HandoverSchedule {
-    pub(super) fn record_handover(&mut self, now: Instant) {
-        self.interval = (self.interval * 2).clamp(MIN_HANDOVER_INTERVAL, MAX_HANDOVER_INTERVAL);
+impl ReleaseSchedule {
+    pub(super) fn record_release(&mut self, now: Instant) {
+        self.interval = (self.interval * 2).clamp(MIN_RELEASE_INTERVAL, MAX_RELEASE_INTERVAL);
         self.next_allowed_at = Some(now + self.interval);
     }
 
-    /// When to hand over if every sink has failed since `stuck_since`.
+    /// When to release the messages if every sink has failed since `stuck_since`.
     pub(super) fn deadline_after_failure(&self, stuck_since: Instant) -> Instant {
-        let deadline = stuck_since + HANDOVER_TIMEOUT;
+        let deadline = stuck_since + RELEASE_TIMEOUT;
         match self.next_allowed_at {
             Some(allowed_at) => deadline.max(allowed_at),
             None => deadline,
         }
     }
 
-    /// Watches a newly connected sink, and completes when a handover is due. Resets the backoff if the sink catches up.
+    /// Watches a newly connected sink, and completes when a release is due. Resets the backoff if the sink catches up.
     pub(super) async fn wait_for_hung_sink(&mut self, watch: &LinkWatch) {
         let in_flight = watch.in_flight_tracker();
         let connected_at = Instant::now();

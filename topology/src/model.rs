@@ -84,6 +84,9 @@ pub use upstream::*;
 pub use url::*;
 pub use view::NodeMeshContext;
 
+/// The default `replay_window`. At its default rate of 500 updates per second, carbon needs this long for two passes over
+/// 150,000 series.
+pub const DEFAULT_REPLAY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum line length in bytes, excluding the LF.
 pub const MAX_LINE_BYTES: usize = 4096;
 

@@ -59,13 +59,8 @@ use self::queue_choice::QueueChoice;
 use self::reader_pace::ReaderPaces;
 use self::reply::AckReply;
 use self::window::{AckWindow, ReaderAckProgress};
+use crate::timeouts::{ESTABLISHMENT_DELAY, FIRST_REPLY_DELAY, READER_SILENCE_TIMEOUT};
 
-/// A reader counts as silent after this long without a reply. That is two missed keepalives.
-const READER_SILENCE_TIMEOUT: Duration = Duration::from_secs(35);
-/// A reader that is running replies within this time.
-const FIRST_REPLY_DELAY: Duration = Duration::from_secs(3);
-/// After this long, the readers have received a watermark and saved it.
-const ESTABLISHMENT_DELAY: Duration = Duration::from_secs(90);
 /// The number of copies of a watermark if a reader has been missing them.
 const MAX_WATERMARK_COPIES: usize = 32;
 

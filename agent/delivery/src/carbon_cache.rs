@@ -41,9 +41,10 @@ use self::reports::{InstanceReports, LATE_REPORT_INTERVALS};
 use super::replay::ReplayManager;
 use super::replay::state::ContactBreakCause;
 use crate::pace::LinkToCarbon;
+use crate::timeouts::CARBON_REPORT_INTERVAL;
 
 /// graphite-web may start after this node, so a link waits this long before it uses its default pace.
-const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_REPORT_TIMEOUT: Duration = CARBON_REPORT_INTERVAL;
 /// A catch-up polls this often per report interval, within the bounds.
 const POLLS_PER_REPORT: u32 = 6;
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);

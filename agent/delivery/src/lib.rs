@@ -35,6 +35,7 @@ pub mod peers;
 mod read_only;
 mod reader;
 mod replay;
+mod timeouts;
 mod watermark;
 
 pub use self::acks::link::EndToEndAckLink;
@@ -46,8 +47,7 @@ pub use self::acks::source::{AckPacedSource, LaneAckRequester};
 pub use self::acks::{AckTracker, AcksView, ReplyQueueDirection, ReplyQueueRejection};
 use self::carbon_cache::CarbonCacheTracker;
 pub use self::carbon_cache::drops::{
-    CarbonCounterGap, CarbonDropStatus, MAX_TIME_IN_CACHE, RecentCarbonDrops, STALE_COUNTER_THRESHOLD,
-    check_graphite_web,
+    CarbonCounterGap, CarbonDropStatus, RecentCarbonDrops, check_graphite_web,
 };
 pub use self::carbon_cache::long_names::LongNameReport;
 pub use self::carbon_cache::render_api::{HttpRenderApi, RenderApi, RenderApiSeries};
@@ -65,14 +65,17 @@ pub use self::replay::state::{
     ReplaySourceProgress, ReplaySourceState, RestartRecoveryState,
 };
 pub use self::replay::{LinkContactObserver, ReplayManager};
+pub use self::timeouts::{
+    FEED_LAG_THRESHOLD, LATE_THRESHOLD, MAX_REPORT_DELAY, MAX_TIME_IN_CACHE, MIN_CORRECTED_SKEW,
+    PEER_SILENCE_TIMEOUT, SAVE_INTERVAL, SELF_METRICS_INTERVAL, WATERMARK_UPDATE_INTERVAL,
+};
 pub use self::watermark::{
-    AgentDowntime, Arrivals, BacklogLimit, BacklogOutlook, ClockOffsets, CompetitorSnapshot,
-    FEED_LAG_THRESHOLD, FeedSnapshot, InboundFeedKey, LATE_THRESHOLD, MIN_CORRECTED_SKEW, NodeEgressRoute,
-    OriginArrivals, OriginOutlooks, OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict,
-    OverdueMessages, ProcessedMessageQuery, REJECTED_SAMPLES_BACKLOG, SavedWatermarkState, SiteWatermark,
-    UnverifiedDeliveryReason, UnverifiedRange, WATERMARK_UPDATE_INTERVAL, WatermarkMessage, WatermarkPlan,
-    WatermarkSnapshot, WatermarkTracker, WatermarkUpdater, broker_queue_key, retry_backlog_name,
-    to_local_time,
+    AgentDowntime, Arrivals, BacklogLimit, BacklogOutlook, ClockOffsets, CompetitorSnapshot, FeedSnapshot,
+    InboundFeedKey, NodeEgressRoute, OriginArrivals, OriginOutlooks, OriginWatermarks, OutletNextHop,
+    OutletUpdate, OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery, REJECTED_SAMPLES_BACKLOG,
+    SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason, UnverifiedRange, WatermarkMessage,
+    WatermarkPlan, WatermarkSnapshot, WatermarkTracker, WatermarkUpdater, broker_queue_key,
+    retry_backlog_name, to_local_time,
 };
 #[cfg(feature = "test-util")]
 pub use self::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};

@@ -7,7 +7,6 @@ pub(crate) mod clocks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use forwarder::wire::{OwnStatusFeed, SenderBacklog, SenderStatus};
@@ -16,13 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use topology::model;
 
+use crate::timeouts::STALE_REPORT_TIMEOUT;
+
 pub use self::clocks::{PeerClockView, RecentClockLag};
 use crate::peers::clocks::ClockSkewEstimator;
-
-/// A peer is silent if it sends nothing for this long. Peers send self-metrics once per minute.
-pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3 * 60);
-/// If only seemingly stale reports arrive for this long, the peer's clock must have been set back.
-const STALE_REPORT_TIMEOUT: Duration = Duration::from_secs(PEER_SILENCE_TIMEOUT.as_secs() / 2);
 
 /// The sending peers of one node. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -215,7 +211,10 @@ impl PeerTracker {
 mod tests {
     use forwarder::ClockOffset;
 
+    use std::time::Duration;
+
     use super::*;
+    use crate::timeouts::PEER_SILENCE_TIMEOUT;
 
     const START: WallTime = WallTime(1_000_000);
     const MS: Duration = Duration::from_millis(1);

@@ -5,7 +5,6 @@
 //! consumer, it also recognizes batches that were written before, and keeps `copies` of those that no agent can replay.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use forwarder::endpoints::EndpointHealth;
 use forwarder::pace::CatchUpPacer;
@@ -25,6 +24,7 @@ use crate::DeliveryTrackers;
 use crate::acks::ReplyQueueDirection;
 use crate::acks::replier::AckReplier;
 use crate::peers::PeerTracker;
+use crate::timeouts::DISK_TIMEOUT;
 use crate::watermark::WatermarkMessage;
 
 pub(crate) mod copies;
@@ -32,9 +32,6 @@ pub(crate) mod written;
 
 use copies::OwnCopies;
 use written::WrittenBatchIdCache;
-
-/// How long an ACK waits for its message to be recorded. A hung disk must not stop a consumer.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of node that reads a queue.
 pub enum ReaderDedupStrategy {
@@ -174,7 +171,7 @@ impl ReaderDeliveryObserver {
         let send_seq = record.send_seq;
 
         Box::pin(async move {
-            let result = timeout(RECORD_TIMEOUT, commit_record(&spool, record)).await;
+            let result = timeout(DISK_TIMEOUT, commit_record(&spool, record)).await;
             let is_recorded = result == Ok(Ok(()));
             if !is_recorded && let Some(send_seq) = send_seq {
                 watermarks.mark_processed_without_record(&sender, send_seq);

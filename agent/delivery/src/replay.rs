@@ -49,9 +49,8 @@ use self::message::{ReplayRequest, ReportedReplayProgress};
 use self::plan::NodeReplaySettings;
 pub(crate) use self::reported_loss::{ReportCoverage, ReportedLoss};
 use self::state::{ContactBreakCause, DatabaseRecoveryHistory};
+use crate::timeouts::TICK_INTERVAL;
 use crate::watermark::WatermarkMessage;
-
-const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The replays that one node requests and serves. Cheap to clone.
 #[derive(Debug, Clone, Default)]

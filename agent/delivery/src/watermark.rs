@@ -45,15 +45,15 @@ mod updater;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use forwarder::wire::{OutgoingWatermarkFeed, WatermarkMessages};
-use forwarder::{BatchOrigin, ClockOffset, LATE_AGE, TimeRange, WallTime};
+use forwarder::{BatchOrigin, ClockOffset, TimeRange, WallTime};
 use parking_lot::Mutex;
 use spool::{BacklogAcceptTimes, DeletedUnackedMetrics, SeqRangeSet};
 use tokio::sync::watch;
 
 use crate::replay::message::ReportedReplayProgress;
+use crate::timeouts::LATE_THRESHOLD;
 pub use arrivals::{Arrivals, OriginArrivals};
 pub use downtime::AgentDowntime;
 use downtime::DowntimeHistory;
@@ -76,19 +76,13 @@ pub use reconcile::{CompetitorSnapshot, OverdueLossVerdict, OverdueMessages, Pro
 pub use saved_state::SavedWatermarkState;
 use set_aside::SendableWatermark;
 use skew::FastReaderClocks;
-pub use skew::{ClockOffsets, MIN_CORRECTED_SKEW, to_local_time};
+pub use skew::{ClockOffsets, to_local_time};
 pub use snapshot::{FeedSnapshot, SiteWatermark, WatermarkSnapshot};
 #[cfg(any(test, feature = "test-util"))]
 pub use test_node::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};
 pub use unverified::{UnverifiedDeliveryReason, UnverifiedRange};
 pub use updater::WatermarkUpdater;
 
-/// The update interval. Each node on the path adds up to this much watermark lag.
-pub const WATERMARK_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
-/// A watermark of this age is late. It trails the metrics by one update at each of up to three nodes.
-pub const LATE_THRESHOLD: Duration = LATE_AGE.saturating_add(WATERMARK_UPDATE_INTERVAL.saturating_mul(3));
-/// A feed whose watermarks are this old has missed several updates, and can make this node's watermark late.
-pub const FEED_LAG_THRESHOLD: Duration = Duration::from_secs(LATE_THRESHOLD.as_secs() / 2);
 /// Maximum number of send sequence ranges kept for the current runs, across all feeds. A run is one start of a link.
 const MAX_TOTAL_RANGES: usize = 32 * 1024;
 /// The minimum number of ranges that each feed may keep.

@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
-use std::time::Duration;
 
-use delivery::WatermarkTracker;
+use delivery::{SELF_METRICS_INTERVAL, WatermarkTracker};
 use forwarder::{Clock, WallTime};
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
@@ -21,7 +20,6 @@ use topology::model::self_metric_prefix;
 
 use crate::ingest::intake::{DEFAULT_QUEUE, Intake};
 
-pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const REPORT_INTERVAL_SECONDS: i64 = 60;
 
 /// Reports one agent's self-metrics.
@@ -75,7 +73,7 @@ impl SelfMetricLineTotals {
 impl SelfMetricsReporter {
     /// Reports every minute until `stop`, starting after one minute.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut tick = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
+        let mut tick = interval_at(Instant::now() + SELF_METRICS_INTERVAL, SELF_METRICS_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut minute = 0;
         let mut skew_corrector = SpoolReportSkewCorrector::default();

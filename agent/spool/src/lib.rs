@@ -173,7 +173,7 @@ use transaction::{
 };
 use unacked::EndToEndAckTracker;
 pub use unacked::ResendStats;
-pub use unacked::ledger::ReaderAckReport;
+pub use unacked::ledger::{INITIAL_GRACE_PERIOD, ReaderAckReport};
 pub use unacked::mode::LinkMode;
 pub use unsent::{BacklogAcceptTimes, BacklogScan};
 

@@ -6,7 +6,7 @@ mod competitors;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use delivery::{WATERMARK_UPDATE_INTERVAL, WatermarkTracker, WatermarkUpdater};
+use delivery::{SAVE_INTERVAL, WATERMARK_UPDATE_INTERVAL, WatermarkTracker, WatermarkUpdater};
 use forwarder::Clock;
 use spool::{ReadConsistency, SpoolHandle};
 use status::monitor::NodeMonitor;
@@ -18,8 +18,6 @@ use super::competitor_query::CompetitorQueryConfig;
 use super::context::NodeContext;
 use super::watermark_file::WatermarkFile;
 
-/// The save interval. A crash sets the watermarks back by up to this much, until new watermarks arrive.
-const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the updater checks whether a drain has finished or was cancelled.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

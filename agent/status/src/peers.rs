@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use delivery::peers::{PEER_SILENCE_TIMEOUT, PeerRecord};
+use delivery::PEER_SILENCE_TIMEOUT;
+use delivery::peers::PeerRecord;
 use forwarder::{ClockReading, SteadyTime, WallTime};
 use serde::{Deserialize, Serialize};
 

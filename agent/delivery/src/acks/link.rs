@@ -14,8 +14,9 @@ use tokio::time::{Instant, sleep};
 use topology::model::Link;
 
 use super::queue_choice::QueueChoice;
-use super::session::{MAX_RECONNECT_DELAY, RefusalBackoff};
+use super::session::RefusalBackoff;
 use super::{AckTracker, LinkAckState, ReplyQueueDirection, is_within_silence_timeout};
+use crate::timeouts::MAX_RECONNECT_DELAY;
 
 /// The response to a probe of the private queue. `None` if there was no session.
 type ProbeResult = Option<Result<(), UpstreamSessionError>>;

@@ -9,7 +9,7 @@ use forwarder::pace::{CacheFeedback, CatchUpPacer, CatchUpPolicy};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::READER_SILENCE_TIMEOUT;
+use crate::timeouts::READER_SILENCE_TIMEOUT;
 
 /// The part of a reply in which a consumer reports that it sets the pace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

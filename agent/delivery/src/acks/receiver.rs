@@ -1,7 +1,6 @@
 //! Reads an agent's reply queue on one broker.
 
 use std::pin::pin;
-use std::time::Duration;
 
 use forwarder::endpoints::EndpointHealth;
 use forwarder::stomp::{ReceiptOrMessageFrame, StompClientConnection, UpstreamSessionError};
@@ -14,10 +13,8 @@ use super::reply::{self, AckReply};
 use super::session::{AckSessionConnector, CLOSE_TIMEOUT};
 use super::{AckTracker, ReplyQueueDirection};
 use crate::replay::ReplayManager;
+use crate::timeouts::{BROKER_RESPONSE_TIMEOUT, RESUBSCRIBE_TIMEOUT};
 use crate::watermark::WatermarkTracker;
-
-/// A subscription is renewed after this long without a reply. Its queue may have been deleted without notice.
-const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// Passes the replies from one broker to the spool and the links.
 pub struct AckReplyHandler {
@@ -69,7 +66,7 @@ impl AckReplyHandler {
         sessions: &mut AckSessionConnector<'_, impl Connect>,
     ) -> Result<(), UpstreamSessionError> {
         reply::subscribe_to_replies(connection, &self.queue, &self.send_headers);
-        let mut incoming = connection.response(reply::RESPONSE_TIMEOUT).await?;
+        let mut incoming = connection.response(BROKER_RESPONSE_TIMEOUT).await?;
         sessions.reset_failures();
 
         let mut failback = pin!(sessions.wait_for_preferred_endpoint());

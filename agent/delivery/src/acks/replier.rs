@@ -22,27 +22,15 @@ use topology::model::reply_queue_name;
 use super::reader_pace::ReaderPace;
 use super::reply::AckReply;
 use crate::replay::ReplayManager;
+use crate::timeouts::{
+    KEEPALIVE_INTERVAL, LOOKUP_TIMEOUT, REPEAT_INTERVAL, REPLY_INTERVAL, URGENT_REPLY_INTERVAL,
+    WATERMARK_TIMEOUT,
+};
 use crate::watermark::WatermarkTracker;
 
-/// The interval between replies while an agent's backlog is waiting for them. It is short because the agent paces its
-/// backlog by the replies.
-const URGENT_REPLY_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval while there is anything else to report.
-const REPLY_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval between empty replies, which show that this reader can acknowledge. Two intervals must fit into the
-/// agent's `READER_SILENCE_TIMEOUT`.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// The interval between repetitions. It is well below the spool's `INITIAL_GRACE_PERIOD`, so that a lost reply is
-/// repeated before the agent resends the batch.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// Replies to an agent stop once only other agents have sent requests for this long, which bounds the queue of an agent
 /// that is gone. During a database outage no requests arrive, and the replies keep the agents' windows closed.
 const INACTIVE_AGENT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A reader requests more watermarks after this long without one. Competing consumers share the queue, so the
-/// agent's watermarks may all have gone to other readers.
-const WATERMARK_TIMEOUT: Duration = Duration::from_secs(25);
-/// A hung disk must not stop the replies.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of repeated ranges per run.
 const MAX_REPEATED_RANGES: usize = 4096;
 /// Maximum number of new acknowledgements per reply.

@@ -22,8 +22,6 @@ const MAX_JSON_STRINGS: usize = 32 * 1024;
 const ZSTD_LEVEL: i32 = 1;
 /// ActiveMQ Classic drops a reply after this long. The value allows for clock skew.
 const REPLY_TTL: Duration = Duration::from_secs(6 * 3600);
-/// The timeout for the broker's response to a SUBSCRIBE or SEND.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// RabbitMQ keeps replies for ten minutes, and deletes the queue of an agent that has been gone for a week. With a
 /// length limit, a `reject-publish` policy would close the connection that carries the replies to all agents.
 const SUBSCRIBE_HEADERS: [(&str, &str); 7] = [

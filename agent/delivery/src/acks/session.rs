@@ -10,12 +10,11 @@ use forwarder::{Connect, ReconnectBackoff};
 use tokio::time::Instant;
 
 use super::{AckTracker, ReplyQueueDirection};
+use crate::timeouts::MAX_RECONNECT_DELAY;
 
 /// How long closing a session may take.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// A reader must be back before the agent's grace period ends.
-pub(super) const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(8);
 /// The delay after a rejection, which the broker logs each time.
 const REJECTION_DELAY: Duration = Duration::from_secs(15);
 /// A rejection may be permanent, so the delay doubles up to this limit.

@@ -7,7 +7,7 @@ use spool::LinkMode;
 use tokio::time::{Instant, timeout};
 
 use super::link::EndToEndAckLink;
-use super::window::POLL_INTERVAL;
+use crate::timeouts::URGENT_REPLY_INTERVAL;
 
 /// A window holds at least this many columnar messages per reader, so that all readers stay busy and acknowledge often.
 const MESSAGES_PER_READER: usize = 4;
@@ -36,7 +36,7 @@ impl EndToEndAckLink {
                 return;
             }
 
-            timeout(POLL_INTERVAL, next_reply).await.ok();
+            timeout(URGENT_REPLY_INTERVAL, next_reply).await.ok();
         }
     }
 }

@@ -12,12 +12,10 @@ use forwarder::Lane;
 use forwarder::batch::MAX_BATCH_RAW_BYTES;
 use tokio::time::Instant;
 
-/// The target time from the broker's receipt to the acknowledgement. Fresh metrics wait this long behind a backlog.
-const BACKLOG_TARGET_LATENCY: Duration = Duration::from_secs(3);
-/// This target is higher, so that the backlog yields first.
-const FRESH_TARGET_LATENCY: Duration = Duration::from_secs(10);
-/// On a path with a high base latency, the backlog target allows for this much queueing.
-const MIN_QUEUEING_DELAY: Duration = Duration::from_secs(1);
+use crate::timeouts::{
+    BACKLOG_TARGET_LATENCY, FRESH_STALL_TIMEOUT, FRESH_TARGET_LATENCY, MIN_QUEUEING_DELAY,
+    READER_STALL_TIMEOUT,
+};
 
 const MIN_LIMIT_BYTES: usize = MAX_BATCH_RAW_BYTES / 2;
 const MAX_LIMIT_BYTES: usize = 64 * 1024 * 1024;
@@ -30,11 +28,6 @@ const MAX_IN_FLIGHT_MULTIPLE: usize = 3;
 /// While the window is not enforced, this many messages per lane are enough to close it again.
 const MAX_MESSAGES_PER_LANE: usize = 32 * 1024;
 
-/// The readers have stalled if a message has waited this long and they have acknowledged nothing in that time.
-const READER_STALL_TIMEOUT: Duration = Duration::from_secs(6);
-/// The same timeout for the fresh lane. After a Graphite restart, consumers take five seconds to reconnect and five more
-/// to confirm a trickle. Fresh metrics that waited for that would end up in the backlog.
-const FRESH_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A link is reported as blocked for this long after a poll last found it blocked.
 const BLOCKED_REPORT_DURATION: Duration = READER_STALL_TIMEOUT;
 /// A message of this age leaves the window if an idle reader has received a later message.
@@ -42,8 +35,6 @@ const OVERTAKEN_MESSAGE_TIMEOUT: Duration = READER_STALL_TIMEOUT;
 /// The bounds of the interval between the single batches that probe stalled readers.
 const MIN_PROBE_INTERVAL: Duration = READER_STALL_TIMEOUT;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// How often a blocked link must call [`AckWindow::poll_may_send`].
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The unacknowledged messages of one run.
 #[derive(Debug)]
@@ -325,6 +316,7 @@ impl LaneAckWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::timeouts::URGENT_REPLY_INTERVAL;
 
     const MESSAGE_BYTES: usize = 16 * 1024;
 
@@ -343,7 +335,7 @@ mod tests {
         fill_window(&mut window, 0, start);
 
         for polls in 1..4 * 3600 {
-            let elapsed = POLL_INTERVAL * polls;
+            let elapsed = URGENT_REPLY_INTERVAL * polls;
             if let Some(reply) = &reply {
                 window.on_reply(reply, start + elapsed);
             }

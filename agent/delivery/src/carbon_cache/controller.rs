@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::render_api::QUERY_RANGE;
 use super::reports::InstanceReports;
+use crate::timeouts::{MAX_REPORT_DELAY, MAX_TIME_ABOVE_TARGET};
 
 /// The target, as a fraction of a known limit.
 const TARGET_FILL: f64 = 0.75;
@@ -22,8 +23,6 @@ const MIN_TARGET_WITHOUT_LIMIT: f64 = 500_000.0;
 const MIN_ASSUMED_LIMIT: f64 = 10_000.0;
 /// Each step fills this fraction of the space below the target.
 const FILL_PER_STEP: f64 = 1.0 / 3.0;
-/// A cache that stays above its target for this long has a higher usual size. Its replays would otherwise never start.
-const MAX_TIME_ABOVE_TARGET: Duration = Duration::from_secs(30 * 60);
 
 /// The lowest pace, as a fraction of the usual rate, and in lines per second.
 const SLOWEST_SPEED: f64 = 0.1;
@@ -34,7 +33,6 @@ const CAUTIOUS_SPEED: f64 = 0.5;
 const USAGE_TOLERANCE: f64 = 1.1;
 /// After drops at a relay, the pace is limited to this fraction of the rate that has caused them.
 const RELAY_BACKOFF_FACTOR: f64 = 0.5;
-const MAX_RELAY_REPORT_DELAY: Duration = Duration::from_secs(3 * 60);
 /// An instance that has missed this many reports, while others report, is dead.
 const MISSED_REPORTS_UNTIL_DEAD: u32 = 4;
 
@@ -262,7 +260,7 @@ impl LinkRate {
         let Some((rate, caught_up_at)) = self.last_catch_up.take() else {
             return;
         };
-        if now - caught_up_at > MAX_RELAY_REPORT_DELAY {
+        if now - caught_up_at > MAX_REPORT_DELAY {
             return;
         }
 

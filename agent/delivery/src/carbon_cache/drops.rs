@@ -16,14 +16,11 @@ use super::render_api::{HttpRenderApi, QUERY_RANGE, RenderApiSeries};
 use super::reports::MAX_SIZE;
 use super::{MAX_IDLE_POLL_INTERVAL, fetch_reports};
 use crate::replay::state::ContactBreakCause;
+use crate::timeouts::{MAX_REPORT_DELAY, MAX_TIME_IN_CACHE};
 
-/// Counters are stale if they are missing for this long, and for three of their own intervals.
-pub const STALE_COUNTER_THRESHOLD: Duration = Duration::from_secs(180);
 const STALE_MISSED_INTERVALS: usize = 3;
 /// How long drops, and instances that have stopped reporting, are shown.
 const DISPLAY_DURATION: Duration = QUERY_RANGE;
-/// A dropped metric may have waited this long in carbon's cache.
-pub const MAX_TIME_IN_CACHE: Duration = Duration::from_secs(600);
 /// The counters that carbon-cache always writes. go-carbon has only [`OVERFLOW`] of these.
 const CACHE_COUNTERS: [&str; 3] = [DROPPED_CREATES, ERRORS, OVERFLOW];
 
@@ -174,7 +171,7 @@ impl DropHistory {
 
     fn on_no_counters(&mut self, error: String, now: WallTime) {
         // carbon may just have been installed, or graphite-web may be restarting.
-        if self.responded_at.elapsed() >= STALE_COUNTER_THRESHOLD {
+        if self.responded_at.elapsed() >= MAX_REPORT_DELAY {
             self.set_error(error, now);
         }
     }
@@ -182,7 +179,7 @@ impl DropHistory {
     fn set_error(&mut self, error: String, now: WallTime) {
         self.counters.error = Some(error);
         self.missing_since
-            .get_or_insert(now - STALE_COUNTER_THRESHOLD - MAX_IDLE_POLL_INTERVAL);
+            .get_or_insert(now - MAX_REPORT_DELAY - MAX_IDLE_POLL_INTERVAL);
     }
 }
 
@@ -283,7 +280,7 @@ fn find_counter_gap(
             }
 
             if let Some(first_ms) = missing_from
-                && time.since(first_ms) >= STALE_COUNTER_THRESHOLD
+                && time.since(first_ms) >= MAX_REPORT_DELAY
             {
                 gaps.push(CarbonCounterGap { first_ms, last_ms: time });
             }
@@ -325,7 +322,7 @@ fn caches_with_stale_counters<'a>(
 
             let missed_intervals = series.datapoints.len() - 1 - latest;
             if missed_intervals >= STALE_MISSED_INTERVALS
-                && series.age_relative_to_newest(latest) >= STALE_COUNTER_THRESHOLD
+                && series.age_relative_to_newest(latest) >= MAX_REPORT_DELAY
             {
                 stale_caches.insert(series.instance_name(prefix));
             }

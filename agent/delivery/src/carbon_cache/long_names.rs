@@ -7,11 +7,9 @@ use std::time::Duration;
 use forwarder::{TimeRange, WallTime};
 
 use super::counters::ERRORS;
-use super::drops::MAX_TIME_IN_CACHE;
 use super::render_api::{QUERY_RANGE, RenderApiSeries};
+use crate::timeouts::{COUNTER_DELAY, MAX_TIME_IN_CACHE};
 
-/// carbon reports its counters once per minute, and whisper rounds their timestamps.
-const COUNTER_DELAY: Duration = Duration::from_secs(120);
 const RETENTION: Duration = QUERY_RANGE.saturating_add(MAX_TIME_IN_CACHE);
 
 /// The lines with long names that one link has delivered.

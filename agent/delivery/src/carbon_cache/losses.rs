@@ -3,8 +3,6 @@
 //! A gap in carbon's reports shows that it was not running. If a link writes to carbon itself, its connection has broken
 //! too, and has caused a replay already. A gap is therefore a loss only if a relay or a proxy has hidden it.
 
-use std::time::Duration;
-
 use forwarder::{TimeRange, WallTime};
 use topology::model::GraphiteWebSettings;
 
@@ -13,11 +11,7 @@ use super::render_api::{QUERY_RANGE, RenderApiSeries};
 use super::reports::{InstanceReports, SIZE};
 use crate::replay::state::ContactBreakCause;
 use crate::replay::{ReportCoverage, ReportedLoss};
-
-/// The relays report at least this often.
-const RELAY_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// With the default interval, the next report of a running program is visible after this long.
-const MAX_REPORT_DELAY: Duration = Duration::from_secs(180);
+use crate::timeouts::{CARBON_REPORT_INTERVAL, MAX_REPORT_DELAY};
 
 /// One response of graphite-web, and what the links know about their servers.
 pub(super) struct LossEvidence<'a> {
@@ -201,7 +195,7 @@ impl LossEvidence<'_> {
 
         // The timestamps are rounded down to a step, and a relay may report only after its drops.
         let margin = match counter.cause {
-            ContactBreakCause::RelayDrops => series.step().max(RELAY_REPORT_INTERVAL),
+            ContactBreakCause::RelayDrops => series.step().max(CARBON_REPORT_INTERVAL),
             _ => series.step(),
         };
         let (_, last_report) = series.datapoints[last];

@@ -14,20 +14,20 @@ use forwarder::{ClockOffset, ClockReading, Lane, SteadyTime, WallTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::timeouts::{
+    MAX_CLOCK_UNCERTAINTY, MIN_CORRECTED_SKEW, PROMPT_BROKER_WINDOW, SAMPLING_PERIOD, SELF_METRICS_INTERVAL,
+};
+
 /// Skew threshold for a clock that is ahead.
-const MAX_SKEW_AHEAD: Duration = Duration::from_secs(30);
+const MAX_SKEW_AHEAD: Duration = MIN_CORRECTED_SKEW;
 /// Skew threshold for a clock that is behind. It exceeds the delay of a slow link.
-const MAX_SKEW_BEHIND: Duration = Duration::from_secs(120);
+const MAX_SKEW_BEHIND: Duration = MAX_CLOCK_UNCERTAINTY;
 /// A frame from a broker is on time if its timestamp is this close to the local clock.
 const ON_TIME_TOLERANCE: Duration = MAX_SKEW_AHEAD;
-/// The estimate covers two periods of at least this length. An idle agent sends one frame per minute.
-const SAMPLING_PERIOD: Duration = Duration::from_secs(45);
-/// After a frame arrives on time, its broker is assumed to have no delay for this long.
-const PROMPT_BROKER_WINDOW: Duration = Duration::from_secs(90);
 /// A node is evicted if it has not reported its time for this long.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Batches still carry the times of a slow clock for this long after it is corrected.
-const CLOCK_LAG_RETENTION: Duration = Duration::from_secs(60);
+const CLOCK_LAG_RETENTION: Duration = SELF_METRICS_INTERVAL;
 /// Limits on the number and length of node names received through a broker.
 const MAX_NODES: usize = 4096;
 const MAX_NAME_BYTES: usize = 128;

@@ -21,11 +21,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::replay::ReplayManager;
+use crate::timeouts::{DISK_TIMEOUT, TYPICAL_COMMIT_DELAY};
 
 /// How long copies wait for more, unless an ACK is waiting for them.
-const LINGER: Duration = Duration::from_secs(1);
-/// How long an ACK waits for a commit that has started. A hung disk must not stop a consumer.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+const LINGER: Duration = TYPICAL_COMMIT_DELAY;
 /// A group is committed without lingering once it has this many batches.
 const FULL_GROUP_BATCHES: usize = 8;
 /// Bounds the memory while the disk is slower than the database.
@@ -120,7 +119,7 @@ impl OwnCopies {
             expedited.cancel();
 
             let started_at = copies.0.commit_started_at.lock().unwrap_or_else(Instant::now);
-            if timeout_at(started_at + COMMIT_TIMEOUT, finished.cancelled())
+            if timeout_at(started_at + DISK_TIMEOUT, finished.cancelled())
                 .await
                 .is_err()
             {

@@ -20,15 +20,14 @@ use super::state::{
     ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress,
     ReplaySourceState, RestartRecoveryState,
 };
+use crate::timeouts::{MAX_REPORT_WAIT, MAX_TIME_IN_CACHE};
 
 /// The range that is listed as unverified if automatic replays are off.
-const UNVERIFIED_WINDOW: Duration = Duration::from_secs(600);
+const UNVERIFIED_WINDOW: Duration = MAX_TIME_IN_CACHE;
 /// Further breaks extend an unfinished replay to at most this many replay windows.
 const MAX_WINDOWS_PER_REPLAY: u32 = 3;
 /// The number of restarts, and of replays, beyond which finished ones are forgotten.
 const MAX_HISTORY_ENTRIES: usize = 100;
-/// A replay that the counters should confirm counts as delivered after this long without them.
-const MAX_REPORT_WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The writer's side of all replays.
 #[derive(Debug, Default)]

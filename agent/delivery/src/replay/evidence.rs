@@ -17,7 +17,8 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::time::timeout;
 use topology::model::{Endpoint, is_loopback};
 
-use super::{ReplayManager, TICK_INTERVAL};
+use super::ReplayManager;
+use crate::timeouts::TICK_INTERVAL;
 
 /// How long to wait for a server that does not respond, while the link delivers to its other servers.
 const UNRESPONSIVE_SERVER_TIMEOUT: Duration = Duration::from_secs(120);

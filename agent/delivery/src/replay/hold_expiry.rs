@@ -10,14 +10,14 @@ use spool::{ReadConsistency, SpoolHandle, SpoolReadError};
 use tokio::time::{Instant, sleep};
 
 use super::ReplayManager;
-use super::message::MAX_CLOCK_UNCERTAINTY;
 use crate::acks::AckTracker;
+use crate::timeouts::{MAX_CLOCK_UNCERTAINTY, WATERMARK_UPDATE_INTERVAL};
 
 /// Readers that have kept up for this long have received a current watermark, and responded with their requests.
 const REQUEST_DELAY: Duration = MAX_CLOCK_UNCERTAINTY;
 /// A site selects a replay by the time of this node's acknowledgement, so it would miss a batch that was delivered much later.
 const MAX_DELAY_FOR_SITE_REPLAY: Duration = Duration::from_secs(30);
-const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
+const UPDATE_INTERVAL: Duration = WATERMARK_UPDATE_INTERVAL;
 
 /// Suspends and resumes the expiry of each link.
 pub struct HoldExpiryGuard {

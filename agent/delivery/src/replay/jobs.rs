@@ -13,12 +13,10 @@ use spool::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::TICK_INTERVAL;
 use super::clock_steps::ClockStepHistory;
 use super::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
+use crate::timeouts::{MAX_RECEIPT_DELAY, TICK_INTERVAL};
 
-/// The spool may record a receipt this much later than the database has read the batch.
-const MAX_RECEIPT_DELAY: Duration = Duration::from_secs(5);
 /// A job is forgotten once its writer has stopped repeating the request for this long.
 const JOB_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A job is advancing if its backlog has delivered something within this time.

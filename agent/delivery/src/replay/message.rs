@@ -12,10 +12,7 @@ use std::time::Duration;
 use forwarder::{DatabaseTag, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
-/// A request whose bounds are further apart than this is ignored, because a more recent copy will follow.
-pub(super) const MAX_CLOCK_UNCERTAINTY: Duration = Duration::from_secs(120);
-/// A lower bound that is further in the future means that the agent's clock was set back.
-const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(2);
+use crate::timeouts::{MAX_CLOCK_UNCERTAINTY, MIN_CLOCK_STEP};
 
 /// Requests that an agent replay what one of its backlogs has delivered in a time range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +39,7 @@ pub(crate) struct ReplayRequest {
 impl ReplayRequest {
     /// The range and the time of the loss on the clock of the agent, which receives the request at `now`.
     pub(super) fn to_local_times(&self, now: WallTime) -> Option<(TimeRange, WallTime)> {
-        let plausible_times = now - MAX_CLOCK_UNCERTAINTY..=now + MAX_CLOCK_DRIFT;
+        let plausible_times = now - MAX_CLOCK_UNCERTAINTY..=now + MIN_CLOCK_STEP;
         if !plausible_times.contains(&self.clock_ms) {
             return None;
         }

@@ -9,11 +9,13 @@ use topology::model::{
     is_same_or_parent_link,
 };
 
+use crate::timeouts::MAX_TIME_IN_CACHE;
+
 /// The name of the backlog in which a consumer holds its own copies.
 pub const OWN_COPIES_BACKLOG: &str = "held";
 /// For remote write, the uptime decides the range of a replay. This is how long a delivery waits for an uptime that the
 /// server hides.
-const REMOTE_WRITE_WINDOW: Duration = Duration::from_secs(600);
+const REMOTE_WRITE_WINDOW: Duration = MAX_TIME_IN_CACHE;
 
 /// The replay settings of one node.
 #[derive(Debug, Clone, Default)]

@@ -13,13 +13,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::ReplayManager;
 use super::message::is_zero;
+use crate::timeouts::SAVE_INTERVAL;
 
 /// The file in the spool directory that contains the [`DatabaseRecoveryHistory`].
 const STATE_FILE: &str = "restarts.json";
 /// carbon's limit on new series is worth an alert only if it keeps the replay waiting for this long.
 const MAX_UNREPORTED_THROTTLING: Duration = Duration::from_secs(15 * 60);
-/// After a crash, the saved delivery times are up to this much too early, which lengthens the replay.
-pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A writer's record of deliveries, restarts and replays. All times are on the writer's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

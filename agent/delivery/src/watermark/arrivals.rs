@@ -6,7 +6,8 @@ use std::collections::HashMap;
 use forwarder::{BatchOrigin, ClockOffset, WallTime};
 
 use super::skew::{ClockOffsets, to_local_time};
-use super::{InboundFeedKey, LATE_THRESHOLD, WatermarkMessage, WatermarkTracker, WatermarkTrackerState};
+use super::{InboundFeedKey, WatermarkMessage, WatermarkTracker, WatermarkTrackerState};
+use crate::timeouts::LATE_THRESHOLD;
 
 /// What has arrived since the previous update. The times are on this node's clock.
 #[derive(Debug, Default)]

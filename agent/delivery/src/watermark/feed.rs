@@ -14,7 +14,7 @@ use topology::model::InboundFeed;
 use super::message::{OriginWatermarks, WatermarkClaim, WatermarkMessage, advance_watermarks};
 use super::outlook::DatedOutlook;
 use super::unverified::FeedUnverifiedRanges;
-use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
+use crate::timeouts::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 
 /// The longest `every` plus the longest `wait` of an aggregate.
 const MAX_AGGREGATION_DELAY: Duration = Duration::from_secs(2 * 24 * 3600);

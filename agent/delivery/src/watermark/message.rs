@@ -12,6 +12,7 @@ use spool::SeqRangeSet;
 use super::unverified::UnverifiedRange;
 use super::{AgentDowntime, BacklogOutlook, OriginOutlooks};
 use crate::replay::message::ReportedReplayProgress;
+use crate::timeouts::MIN_CLOCK_STEP;
 
 /// Approximate size limit for the timestamps in one message. Names and send sequence numbers fit in the rest of the
 /// header.
@@ -24,10 +25,6 @@ const SET_ASIDE_ENTRY_BYTES: usize = 40;
 const OUTLOOK_ENTRY_BYTES: usize = 210;
 /// Bounds the memory per watermark. That many parts hold thousands of origins.
 const MAX_SPANS: usize = 256;
-
-/// A timestamp at least this far in the future indicates a clock step. Smaller differences occur when two tasks use
-/// their clock readings out of order.
-const MIN_CLOCK_STEP: Duration = Duration::from_secs(2);
 
 /// The watermark of each origin, on that origin's clock. Origins with an unknown watermark have no entry.
 pub type OriginWatermarks = BTreeMap<String, WallTime>;

@@ -14,11 +14,9 @@ use std::time::Duration;
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
 use crate::replay::message::is_zero;
+use crate::timeouts::{FEED_LAG_THRESHOLD, LATE_THRESHOLD, MIN_PATIENCE};
 
-/// Even a site that sends continuously can seem silent for this long, because Graphite confirms many batches at once.
-const MIN_PATIENCE: Duration = Duration::from_secs(10);
 /// The usual gap shrinks by one second in this many seconds.
 const GAP_DECAY: u32 = 20;
 

@@ -6,9 +6,7 @@ use std::time::Duration;
 use topology::model::{Agent, Consumer, InboundFeed, NodeMeshContext, RosterMember, aggregation_delay};
 
 use super::NodeEgressRoute;
-
-/// The usual time within which a line is committed when no producer is waiting for a receipt.
-const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
+use crate::timeouts::TYPICAL_COMMIT_DELAY;
 
 /// The watermark configuration derived from the topology.
 #[derive(Debug, Clone, Default, PartialEq)]

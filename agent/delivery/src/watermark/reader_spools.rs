@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
-use super::{LATE_THRESHOLD, UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker};
+use super::{UnverifiedDeliveryReason, UnverifiedRange, WatermarkTracker};
+use crate::timeouts::LATE_THRESHOLD;
 
 /// Maximum number of unverified ranges that are kept.
 const MAX_UNVERIFIED_RANGES: usize = 8;

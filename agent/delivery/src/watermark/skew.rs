@@ -4,16 +4,14 @@
 //! state and gaps. The watermark itself never advances because of an estimate (I30).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use forwarder::{ClockOffset, WallTime};
 
 use super::WatermarkTrackerState;
 use super::feed::FeedWatermarkState;
 use super::message::WatermarkMessage;
+use crate::timeouts::MIN_CORRECTED_SKEW;
 
-/// A smaller offset may be transit delay, and is not corrected.
-pub const MIN_CORRECTED_SKEW: Duration = Duration::from_secs(30);
 /// Maximum number of readers, and of relayed origins, whose clocks one watermark describes.
 const MAX_CLOCKS_PER_MESSAGE: usize = 8;
 

@@ -1,5 +1,7 @@
 //! Tests watermark propagation in simulated meshes, without I/O.
 
+use std::time::Duration;
+
 use forwarder::wire::SendSeq;
 use forwarder::{Epoch, TimeRange};
 

@@ -9,40 +9,30 @@ mod login;
 mod storing;
 mod subscriber;
 
-use std::future::pending;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
+use access::clients::budget::ResourceBudget;
 use access::clients::network::quota_network;
 use access::clients::yield_budget::TaskYieldBudget;
 use access::clients::{ClientLimiter, ConnectionPermit};
-use access::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
-use delivery::WatermarkMessage;
-use forwarder::{Clock, wire};
-use line::{InputKind, LineSenderIdentity, ValidatedLines};
-use pipeline::ingest::CommitWaiter;
-use spool::{SessionCommitChain, SubscriberDelivery};
-use tokio::sync::mpsc::error::TrySendError;
+use access::users::AuthenticatedUser;
+use forwarder::Clock;
+use line::{InputKind, LineSenderIdentity};
+use spool::SessionCommitChain;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::events::{SessionReadError, SessionReaderEvent};
-use super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder, SharedFrameCodec};
-use super::dispatcher::{
-    BatchOrWatermarks, SessionDispatcherHandle, SessionDispatcherTask, SubscriptionItem,
-};
+use super::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder};
+use super::dispatcher::{SessionDispatcherHandle, SessionDispatcherTask};
 use super::error::StompSessionRejection;
-use super::negotiate::NegotiatedHeartbeats;
 use super::read_buffer::SessionReadBuffer;
 use super::read_timeouts::ReadTimeouts;
 use super::reader::ConnectionReadHalf;
-use super::session::{
-    FrameHandlingContext, PendingLinesAndReceipts, ReceiptFrames, StompServerSession, StompSessionAction,
-    SubscriberDeliveryAction, TransactionToCommit,
-};
+use super::session::{FrameHandlingContext, StompServerSession, StompSessionAction};
 use super::session_writer::{QueuedSessionWrite, SessionWriteCommand};
 use super::{ReloadableStompState, StompSessionLimits};
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use delivery::WatermarkTracker;
+use delivery::{SELF_METRICS_INTERVAL, WatermarkTracker};
 use forwarder::batch::count_metrics;
 use forwarder::sink::graphite::{GraphitePoolHandle, GraphiteTcpConnector};
 use forwarder::{
@@ -14,7 +14,7 @@ use forwarder::{
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use topology::model::{Consumer, DatabaseUpstream};
 
-use crate::self_metrics::{REPORT_INTERVAL, format_self_metrics, next_report_minute};
+use crate::self_metrics::{format_self_metrics, next_report_minute};
 
 /// The timeout for writing the self-metrics.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,7 +37,7 @@ pub(super) async fn run_self_metrics_writer(
         return;
     };
 
-    let mut ticker = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
+    let mut ticker = interval_at(Instant::now() + SELF_METRICS_INTERVAL, SELF_METRICS_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut minute = 0;
 

@@ -20,7 +20,7 @@ use crate::tables::unacknowledged::UnacknowledgedBatch;
 
 /// The first grace period. It gives the broker time to redeliver, and the readers time to repeat an acknowledgement. It
 /// doubles with each resend.
-const INITIAL_GRACE_PERIOD: Duration = Duration::from_secs(14);
+pub const INITIAL_GRACE_PERIOD: Duration = Duration::from_secs(14);
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(120);
 /// Keeps the doubling from overflowing.
 const MAX_GRACE_DOUBLINGS: u32 = 8;

@@ -1,6 +1,6 @@
 //! Gauges for the nodes that send to this node, mostly from their own reports.
 
-use delivery::peers::PEER_SILENCE_TIMEOUT;
+use delivery::PEER_SILENCE_TIMEOUT;
 use forwarder::LinkState;
 use metrics::{MetricRegistry, MetricsError};
 

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use delivery::{
-    CarbonCounterGap, ContactBreakCause, GraphiteRestartRecord, MAX_TIME_IN_CACHE, RecentCarbonDrops,
-    ReplayRequestProgress, ReplaySourceState, RestartRecoveryState, STALE_COUNTER_THRESHOLD,
-    ShortReplayWindow,
+    CarbonCounterGap, ContactBreakCause, GraphiteRestartRecord, MAX_REPORT_DELAY, MAX_TIME_IN_CACHE,
+    RecentCarbonDrops, ReplayRequestProgress, ReplaySourceState, RestartRecoveryState, ShortReplayWindow,
 };
 use forwarder::pace::CatchUpLimit;
 use forwarder::{RoundedDuration, WallTime};
@@ -286,7 +285,7 @@ fn carbon_drops_problem(
         return StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Warning, subject, text, remedy)
             .with_phase(ProblemImpactTiming::Past);
     }
-    if status.now_ms.since(drops.last_ms) < STALE_COUNTER_THRESHOLD {
+    if status.now_ms.since(drops.last_ms) < MAX_REPORT_DELAY {
         let text = format!("is dropping delivered metrics: {} is rising", drops.counter);
         return StatusProblem::new(ProblemKind::DatabaseDropping, Severity::Critical, subject, text, remedy)
             .with_phase(ProblemImpactTiming::Losing);
@@ -335,7 +334,7 @@ fn has_delivered_during(status: &NodeStatus, gap: CarbonCounterGap) -> bool {
         downtime += end.since(start);
     }
 
-    gap.last_ms.since(gap.first_ms) >= downtime + STALE_COUNTER_THRESHOLD
+    gap.last_ms.since(gap.first_ms) >= downtime + MAX_REPORT_DELAY
 }
 
 fn counter_gap_problem(status: &NodeStatus, address: &str, gap: CarbonCounterGap) -> StatusProblem {

@@ -1,4 +1,4 @@
-//! Rates a site by the evidence about its watermark. [`rate_site`] is the only place that decides a site's state. The
+//! Rates a site by the facts about its watermark. [`rate_site`] is the only place that decides a site's state. The
 //! status, the gauges, the alerts and the mesh view all print its result.
 
 use std::collections::{HashMap, HashSet};

@@ -10,8 +10,8 @@ use super::value::{
 };
 use super::{addresses, graphite_web, quantities, rules};
 use crate::model::{
-    CarbonRingShard, DatabaseUpstream, Endpoint, GraphiteConfirmMode, GraphiteUpstream, HashRing,
-    LoadBalancing, RelayFlavor, RingHashFunction, Rule, RuleAction,
+    CarbonRingShard, DEFAULT_REPLAY_WINDOW, DatabaseUpstream, Endpoint, GraphiteConfirmMode,
+    GraphiteUpstream, HashRing, LoadBalancing, RelayFlavor, RingHashFunction, Rule, RuleAction,
 };
 use crate::names::escape_for_message;
 use crate::yaml::YamlNode;
@@ -43,8 +43,6 @@ pub(crate) const REPLAY_WINDOW: ConfigKeySpec = ConfigKeySpec::new(
     "How far back to replay deliveries when contact with a Graphite server breaks, or `off`. Default: 10m, and `off` for the ports of carbon-aggregator.",
 );
 
-/// At its default rate of 500 updates per second, carbon needs this long for two passes over 150,000 series.
-const DEFAULT_REPLAY_WINDOW: Duration = Duration::from_secs(600);
 /// The ports of carbon-aggregator in the default carbon.conf.
 const AGGREGATOR_PORTS: [u16; 2] = [2023, 2024];
 

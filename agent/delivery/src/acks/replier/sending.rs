@@ -11,16 +11,12 @@ use spool::SpoolHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{AckReplier, AckReplyRecipients, LOOKUP_TIMEOUT};
+use super::{AckReplier, AckReplyRecipients};
 use crate::acks::session::{AckSessionConnector, CLOSE_TIMEOUT};
-use crate::acks::{AckTracker, ReplyQueueDirection, reply};
-
-/// Replies request a receipt once the last receipt is this old. The receipts detect a broker that accepts no replies.
-const RECEIPT_INTERVAL: Duration = Duration::from_secs(10);
-/// A session fails after this long without a receipt, because a broker may send heartbeats but accept no messages.
-const RECEIPT_TIMEOUT: Duration = Duration::from_secs(60);
-/// A broker with a resource alarm confirms the first messages of each session, so recovery takes receipts for this long.
-const MIN_RECOVERY_TIME: Duration = Duration::from_secs(25);
+use crate::acks::{AckTracker, ReplyQueueDirection};
+use crate::timeouts::{
+    BROKER_RESPONSE_TIMEOUT, LOOKUP_TIMEOUT, MIN_RECOVERY_TIME, RECEIPT_INTERVAL, RECEIPT_TIMEOUT,
+};
 
 impl AckReplier {
     /// Sends replies while `subscription` runs, and the last ones once it has finished.
@@ -161,7 +157,7 @@ impl AckReplier {
     ) -> Result<(), UpstreamSessionError> {
         for _ in 0..PROBE_MESSAGES {
             self.queue_replies_to_all_agents(&mut connection, spool, clock).await;
-            connection.response(reply::RESPONSE_TIMEOUT).await?;
+            connection.response(BROKER_RESPONSE_TIMEOUT).await?;
         }
 
         drop(connection.close(CLOSE_TIMEOUT).await);
@@ -179,7 +175,7 @@ impl AckReplier {
     ) -> Result<(), UpstreamSessionError> {
         let expected_receipts = self.queue_replies_to_all_agents(connection, spool, clock).await;
         for _ in 0..expected_receipts {
-            self.send_due_replies_until_receipt(connection, reply::RESPONSE_TIMEOUT, spool, clock)
+            self.send_due_replies_until_receipt(connection, BROKER_RESPONSE_TIMEOUT, spool, clock)
                 .await?;
             acks.set_reply_queue_rejection(&self.broker, ReplyQueueDirection::Send, None);
         }

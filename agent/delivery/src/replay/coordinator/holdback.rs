@@ -1,16 +1,13 @@
 //! What an unfinished recovery holds back: the watermarks, and the expiry of this node's copies.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use forwarder::WallTime;
 
 use super::ReplayCoordinator;
 use crate::replay::plan::UpstreamBacklogRef;
 use crate::replay::state::GraphiteRestartRecord;
-
-/// The spool selects deliveries from a little before the start of a replay.
-const CONFIRMATION_MARGIN: Duration = Duration::from_secs(5);
+use crate::timeouts::MAX_RECEIPT_DELAY;
 
 impl ReplayCoordinator {
     /// By backlog of this node, the start of the deliveries that a replay needs, or may need soon.
@@ -19,7 +16,7 @@ impl ReplayCoordinator {
         for (link, settings) in &self.plan.database_links {
             let since = match self.replay_start(link) {
                 _ if self.find_ongoing_loss(link).is_some() => WallTime::MIN,
-                Some(start) if settings.is_remote_write() => start - CONFIRMATION_MARGIN,
+                Some(start) if settings.is_remote_write() => start - MAX_RECEIPT_DELAY,
                 _ => continue,
             };
             let own_sources = settings

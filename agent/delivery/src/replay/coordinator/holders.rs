@@ -10,7 +10,8 @@ use forwarder::WallTime;
 use super::ReplayCoordinator;
 use crate::replay::evidence::EvidenceRequest;
 use crate::replay::plan::UpstreamBacklogRef;
-use crate::replay::state::{ContactBreakCause, GraphiteRestartRecord, ReplaySourceState, SAVE_INTERVAL};
+use crate::replay::state::{ContactBreakCause, GraphiteRestartRecord, ReplaySourceState};
+use crate::timeouts::SAVE_INTERVAL;
 
 /// The holder of the metrics that have no copy.
 const NOBODY: &str = "";

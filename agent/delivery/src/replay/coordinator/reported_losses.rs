@@ -4,16 +4,13 @@
 //! grows with every further report and holds the watermarks back, and its replay starts once it has ended.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
 
 use super::{ReplayCoordinator, UNVERIFIED_WINDOW};
 use crate::replay::ReportedLoss;
 use crate::replay::state::{ContactBreakCause, GraphiteRestartRecord, RestartRecoveryState};
-
-/// The times that two polls compute for one report differ by less than this.
-const REPORT_TIME_JITTER: Duration = Duration::from_secs(90);
+use crate::timeouts::REPORT_TIME_JITTER;
 
 impl ReplayCoordinator {
     pub(in crate::replay) fn contact_times<'a>(

@@ -28,10 +28,9 @@ use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 use topology::model::InboundFeed;
 
+use crate::timeouts::FEED_LAG_THRESHOLD;
 use crate::watermark::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState, InboundFeedKey};
-use crate::watermark::{
-    AgentDowntime, FEED_LAG_THRESHOLD, SavedWatermarkState, WatermarkTracker, WatermarkTrackerState,
-};
+use crate::watermark::{AgentDowntime, SavedWatermarkState, WatermarkTracker, WatermarkTrackerState};
 
 /// The content of `/marks.json`: the state that a consumer shares with its competitors.
 #[derive(Debug, Default, Serialize, Deserialize)]

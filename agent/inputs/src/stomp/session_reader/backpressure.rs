@@ -1,41 +1,18 @@
 //! Makes a session wait for its rate limit, and for the writing side.
 
 use std::future::pending;
-use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
-use access::clients::network::quota_network;
-use access::clients::yield_budget::TaskYieldBudget;
-use access::clients::{ClientLimiter, ConnectionPermit};
-use access::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
-use delivery::WatermarkMessage;
-use forwarder::{Clock, wire};
-use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use pipeline::ingest::CommitWaiter;
-use spool::{SessionCommitChain, SubscriberDelivery};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
 
 use super::{SessionReaderStopReason, SessionWriteCommandSender, StompSessionReader};
-use crate::stomp::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder, SharedFrameCodec};
-use crate::stomp::dispatcher::{
-    BatchOrWatermarks, SessionDispatcherHandle, SessionDispatcherTask, SubscriptionItem,
-};
-use crate::stomp::error::StompSessionRejection;
-use crate::stomp::negotiate::NegotiatedHeartbeats;
-use crate::stomp::read_buffer::SessionReadBuffer;
-use crate::stomp::read_timeouts::ReadTimeouts;
+use crate::stomp::ReloadableStompState;
 use crate::stomp::reader::ConnectionReadHalf;
-use crate::stomp::session::{
-    FrameHandlingContext, PendingLinesAndReceipts, ReceiptFrames, StompServerSession, StompSessionAction,
-    SubscriberDeliveryAction, TransactionToCommit,
-};
+use crate::stomp::session::ReceiptFrames;
 use crate::stomp::session_writer::{QueuedSessionWrite, SessionWriteCommand};
-use crate::stomp::{ReloadableStompState, StompSessionLimits};
 
 impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Pauses reading if the client has exceeded its rate limit. Peer nodes are exempt, because their in-flight batches

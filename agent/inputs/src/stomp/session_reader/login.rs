@@ -1,41 +1,16 @@
 //! Authenticates a client and opens its session, and checks its login again after a reload.
 
-use std::future::pending;
-use std::io;
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
-use access::clients::network::quota_network;
-use access::clients::yield_budget::TaskYieldBudget;
-use access::clients::{ClientLimiter, ConnectionPermit};
-use access::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
-use delivery::WatermarkMessage;
-use forwarder::{Clock, wire};
-use line::{InputKind, LineSenderIdentity, ValidatedLines};
-use pipeline::ingest::CommitWaiter;
-use spool::{SessionCommitChain, SubscriberDelivery};
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
+use access::users::PresentedCredentials;
 
 use super::{SessionReaderStopReason, SessionWriteCommandSender, StompSessionReader};
-use crate::stomp::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder, SharedFrameCodec};
-use crate::stomp::dispatcher::{
-    BatchOrWatermarks, SessionDispatcherHandle, SessionDispatcherTask, SubscriptionItem,
-};
+use crate::stomp::decode::SharedFrameCodec;
 use crate::stomp::error::StompSessionRejection;
 use crate::stomp::negotiate::NegotiatedHeartbeats;
-use crate::stomp::read_buffer::SessionReadBuffer;
-use crate::stomp::read_timeouts::ReadTimeouts;
 use crate::stomp::reader::ConnectionReadHalf;
-use crate::stomp::session::{
-    FrameHandlingContext, PendingLinesAndReceipts, ReceiptFrames, StompServerSession, StompSessionAction,
-    SubscriberDeliveryAction, TransactionToCommit,
-};
-use crate::stomp::session_writer::{QueuedSessionWrite, SessionWriteCommand};
-use crate::stomp::{ReloadableStompState, StompSessionLimits};
+use crate::stomp::session::StompSessionAction;
+use crate::stomp::session_writer::SessionWriteCommand;
 
 impl<R: ConnectionReadHalf> StompSessionReader<R> {
     /// Checks the client's credentials, and opens or rejects the session.

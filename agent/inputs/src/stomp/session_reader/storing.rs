@@ -1,41 +1,18 @@
 //! Hands the lines, batches and watermarks of a client to the node.
 
-use std::future::pending;
-use std::io;
-use std::net::IpAddr;
-use std::sync::Arc;
-
-use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
-use access::clients::network::quota_network;
-use access::clients::yield_budget::TaskYieldBudget;
-use access::clients::{ClientLimiter, ConnectionPermit};
-use access::users::{AuthenticatedUser, PresentedCredentials, TrustedPeer};
+use access::clients::budget::ResourceBudgetShare;
+use access::users::TrustedPeer;
 use delivery::WatermarkMessage;
-use forwarder::{Clock, wire};
+use forwarder::wire;
 use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use pipeline::ingest::CommitWaiter;
-use spool::{SessionCommitChain, SubscriberDelivery};
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
-use tokio_util::sync::CancellationToken;
+use spool::SubscriberDelivery;
 
 use super::{FLUSH_THRESHOLD_BYTES, SessionReaderStopReason, SessionWriteCommandSender, StompSessionReader};
-use crate::stomp::decode::{ClientFrameDecodeOutcome, ClientFrameDecoder, SharedFrameCodec};
-use crate::stomp::dispatcher::{
-    BatchOrWatermarks, SessionDispatcherHandle, SessionDispatcherTask, SubscriptionItem,
-};
-use crate::stomp::error::StompSessionRejection;
-use crate::stomp::negotiate::NegotiatedHeartbeats;
-use crate::stomp::read_buffer::SessionReadBuffer;
-use crate::stomp::read_timeouts::ReadTimeouts;
+use crate::stomp::ReloadableStompState;
 use crate::stomp::reader::ConnectionReadHalf;
-use crate::stomp::session::{
-    FrameHandlingContext, PendingLinesAndReceipts, ReceiptFrames, StompServerSession, StompSessionAction,
-    SubscriberDeliveryAction, TransactionToCommit,
-};
-use crate::stomp::session_writer::{QueuedSessionWrite, SessionWriteCommand};
-use crate::stomp::{ReloadableStompState, StompSessionLimits};
+use crate::stomp::session::{PendingLinesAndReceipts, ReceiptFrames, TransactionToCommit};
+use crate::stomp::session_writer::SessionWriteCommand;
 
 /// The capacity that a queue's line buffer may retain after a flush.
 const MAX_LINE_BUFFER_CAPACITY: usize = 2 * FLUSH_THRESHOLD_BYTES;

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use delivery::peers::PEER_SILENCE_TIMEOUT;
-use delivery::{FEED_LAG_THRESHOLD, LATE_THRESHOLD};
+use delivery::{FEED_LAG_THRESHOLD, LATE_THRESHOLD, PEER_SILENCE_TIMEOUT};
 use forwarder::{LATE_AGE, LinkState, WallTime};
 use topology::humanize::format_thousands;
 use topology::model::RosterMember;

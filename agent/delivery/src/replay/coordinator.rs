@@ -17,7 +17,7 @@ use super::ReportCoverage;
 use super::contact::WatchedServer;
 use super::plan::{LinkReplaySettings, NodeReplaySettings};
 use super::state::{
-    ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord, ReplayRequestProgress,
+    ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord, Holder, ReplayRequestProgress,
     ReplaySourceState, RestartRecoveryState,
 };
 use crate::timeouts::{MAX_REPORT_WAIT, MAX_TIME_IN_CACHE};
@@ -56,11 +56,9 @@ impl ReplayCoordinator {
                 source.state = ReplaySourceState::Expired;
             }
         }
-        self.state.held_by_ms.retain(|holder, _| {
-            holder.is_empty()
-                || holder == holders::OWN_LINKS
-                || *holder == plan.node
-                || plan.has_manual_source(holder)
+        self.state.held_by_ms.retain(|holder, _| match holder {
+            Holder::Nobody | Holder::OwnLinks => true,
+            Holder::Node(node) => *node == plan.node || plan.has_manual_source(node),
         });
         self.durable_links.retain(|link| {
             plan.database_links
@@ -69,6 +67,10 @@ impl ReplayCoordinator {
         });
         self.plan = plan;
         self.follow_moves(now);
+    }
+
+    fn link_settings(&self, restart: &GraphiteRestartRecord) -> Option<&LinkReplaySettings> {
+        self.plan.database_links.get(restart.link.as_ref()?)
     }
 
     fn window_of(&self, link: &str) -> Option<Duration> {
@@ -174,13 +176,13 @@ impl ReplayCoordinator {
         let mut restart = GraphiteRestartRecord {
             is_ongoing: cause.is_reported(),
             expects_replay: self.plan.automatic_sources(link).is_ok(),
-            ..GraphiteRestartRecord::new(link, server, cause, range, now)
+            ..GraphiteRestartRecord::new(Some(link), server, cause, range, now)
         };
 
         // The new break may also have undone an unfinished replay, so one request replaces both. The replay after a
         // long outage of carbon is too valuable to be replaced.
         let is_unfinished = |earlier: &GraphiteRestartRecord| {
-            earlier.link == link
+            earlier.is_on(link)
                 && earlier.server == server
                 && earlier.state.is_pending()
                 && earlier.cause != ContactBreakCause::ReportsStopped
@@ -249,6 +251,9 @@ impl ReplayCoordinator {
         }
 
         let sources = self.sources_for(&self.state.restarts[index]);
+        let database = self
+            .link_settings(&self.state.restarts[index])
+            .map(|link| link.database);
         let restart = &mut self.state.restarts[index];
         let sources = match sources {
             Ok(sources) => sources,
@@ -265,9 +270,9 @@ impl ReplayCoordinator {
 
         let mut replay =
             new_replay(TimeRange { first: restart.first_ms, last: restart.last_ms }, &sources, now);
-        replay.link = Some(restart.link.clone());
+        replay.link = restart.link.clone();
         if self.plan.has_several_databases {
-            replay.database = self.plan.database_links.get(&restart.link).map(|link| link.database);
+            replay.database = database;
         }
         replay.is_precaution = !restart.cause.proves_loss();
         for replaced in self
@@ -314,7 +319,7 @@ impl ReplayCoordinator {
 
             // The same limit or relay may drop the replay too, so wait for a later report.
             let delivered_at = *restart.replay_delivered_ms.get_or_insert(now);
-            let coverage = self.report_coverage.get(&restart.link);
+            let coverage = restart.link.as_ref().and_then(|link| self.report_coverage.get(link));
             if matches!(restart.cause, ContactBreakCause::CreatesThrottled | ContactBreakCause::RelayDrops)
                 && coverage.is_some_and(|coverage| coverage.counted_until < delivered_at)
                 && now.since(delivered_at) < MAX_REPORT_WAIT
@@ -343,7 +348,7 @@ impl ReplayCoordinator {
         }
 
         let range = TimeRange { first: restart.first_ms, last: restart.last_ms };
-        let Some(replay) = self.find_complete_manual_replay(range, Some(&restart.link)) else {
+        let Some(replay) = self.find_complete_manual_replay(range, restart.link.as_deref()) else {
             return;
         };
 

@@ -31,9 +31,9 @@ pub struct DatabaseRecoveryHistory {
     /// By remote write link, the time from which on its deliveries are not known to be safe.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) unsafe_since_ms: BTreeMap<String, WallTime>,
-    /// For a consumer: when it last wrote a batch that each node holds. The empty name stands for nobody.
+    /// For a consumer: when it last wrote a batch of each holder.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) held_by_ms: BTreeMap<String, WallTime>,
+    pub(super) held_by_ms: BTreeMap<Holder, WallTime>,
     /// By agent name.
     pub(super) agent_spools: BTreeMap<String, AgentSpoolTimes>,
     /// By link, the timestamp of the latest report of a loss that has a replay. This is on carbon's clock.
@@ -43,6 +43,20 @@ pub struct DatabaseRecoveryHistory {
     pub restarts: Vec<GraphiteRestartRecord>,
     /// Newest first.
     pub replays: Vec<ReplayRequestProgress>,
+}
+
+/// Who can replay a metric that a consumer has written.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Holder {
+    /// The metric has no copy.
+    #[serde(rename = "")]
+    Nobody,
+    /// Only the links of this consumer, which has several databases.
+    #[serde(rename = ":links")]
+    OwnLinks,
+    /// A site, or this consumer with its own copies.
+    #[serde(untagged)]
+    Node(String),
 }
 
 /// The spool that an agent is using.
@@ -58,8 +72,9 @@ pub(super) struct AgentSpoolTimes {
 /// replay has finished extend the entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GraphiteRestartRecord {
-    /// The link that writes to the server.
-    pub link: String,
+    /// The link that writes to the server. `None` for drops that carbon has counted, whoever sent the metrics.
+    #[serde(with = "empty_as_none")]
+    pub link: Option<String>,
     /// The server's address.
     pub server: String,
     /// How the contact broke.
@@ -89,21 +104,41 @@ pub struct GraphiteRestartRecord {
     pub replay_delivered_ms: Option<WallTime>,
 }
 
+/// The JSON has an empty string for a missing link.
+mod empty_as_none {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(text: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(text.as_deref().unwrap_or_default())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<String>, D::Error> {
+        Ok(Some(String::deserialize(deserializer)?).filter(|text| !text.is_empty()))
+    }
+}
+
 impl GraphiteRestartRecord {
+    /// Whether it concerns the deliveries of `link`.
+    pub fn is_on(&self, link: &str) -> bool {
+        self.link.as_deref() == Some(link)
+    }
+
     /// Whether its replay has been delivered, and no report has confirmed yet that it was stored.
     pub fn awaits_next_report(&self) -> bool {
         self.state == RestartRecoveryState::Replaying && self.replay_delivered_ms.is_some()
     }
 
     pub(super) fn new(
-        link: &str,
+        link: Option<&str>,
         server: &str,
         cause: ContactBreakCause,
         range: TimeRange,
         now: WallTime,
     ) -> Self {
         Self {
-            link: link.to_owned(),
+            link: link.map(str::to_owned),
             server: server.to_owned(),
             cause,
             detected_ms: now,

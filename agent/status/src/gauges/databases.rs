@@ -143,7 +143,7 @@ impl NodeGauges<'_> {
                 continue;
             }
 
-            let links = self.status.links.iter().filter(|link| link.name == restart.link);
+            let links = self.status.links.iter().filter(|link| restart.is_on(&link.name));
             for database in links
                 .flat_map(|link| &link.next_hops)
                 .filter_map(|next_hop| next_hop.database.as_deref())

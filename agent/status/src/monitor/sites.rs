@@ -89,7 +89,7 @@ impl NodeMonitor {
             let name = link.watch.name();
             let is_losing = restarts
                 .iter()
-                .any(|restart| restart.is_ongoing && restart.link == name);
+                .any(|restart| restart.is_ongoing && restart.is_on(name));
             if is_losing || self.0.delivery.is_carbon_silent(name) {
                 let databases = link.next_hops.iter().filter_map(|next_hop| next_hop.database.clone());
                 outages.databases.extend(databases);

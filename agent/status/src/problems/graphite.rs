@@ -85,7 +85,7 @@ fn diagnose_restart(status: &NodeStatus, restart: &GraphiteRestartRecord) -> Opt
         format_time_range(restart.first_ms, restart.last_ms, &format_date(status.now_ms))
     );
 
-    let link = status.links.iter().find(|link| link.name == restart.link);
+    let link = status.links.iter().find(|link| restart.is_on(&link.name));
     let problem = match restart.state {
         _ if restart.is_ongoing && restart.cause == ContactBreakCause::ReportsStopped => {
             let text = format!("has stopped reporting behind a relay or proxy, so {deliveries} may be lost");

@@ -40,7 +40,8 @@ impl ReplayCoordinator {
         let is_affected = |name: &str| name == link || self.plan.tracks_holders;
 
         let open_losses = self.state.restarts.iter().filter(|restart| {
-            is_affected(&restart.link) && (restart.is_ongoing || restart.awaits_next_report())
+            restart.link.as_deref().is_some_and(is_affected)
+                && (restart.is_ongoing || restart.awaits_next_report())
         });
         let silences = self.report_coverage.iter().filter(|(name, _)| is_affected(name));
         let silence_starts = silences.filter_map(|(_, coverage)| coverage.silent_since);

@@ -10,13 +10,8 @@ use forwarder::WallTime;
 use super::ReplayCoordinator;
 use crate::replay::evidence::EvidenceRequest;
 use crate::replay::plan::UpstreamBacklogRef;
-use crate::replay::state::{ContactBreakCause, GraphiteRestartRecord, ReplaySourceState};
+use crate::replay::state::{ContactBreakCause, GraphiteRestartRecord, Holder, ReplaySourceState};
 use crate::timeouts::SAVE_INTERVAL;
-
-/// The holder of the metrics that have no copy.
-const NOBODY: &str = "";
-/// The holder of the metrics that only the links of a consumer with several databases can replay.
-pub(super) const OWN_LINKS: &str = ":links";
 
 impl ReplayCoordinator {
     /// Records the holder of a batch that `link` is about to write. Returns whether that is this node.
@@ -37,25 +32,25 @@ impl ReplayCoordinator {
             sources.peek().is_some() && sources.all(|source| source.can_replay)
         };
         let holder = match site {
-            Some(site) if can_replay(site) => site,
-            _ if can_replay(&self.plan.node) => &self.plan.node,
-            _ => NOBODY,
+            Some(site) if can_replay(site) => Holder::Node(site.to_owned()),
+            _ if can_replay(&self.plan.node) => self.this_node(),
+            _ => Holder::Nobody,
         };
 
-        let is_own_copy = holder == self.plan.node;
-        self.record_holder(holder.to_owned(), now);
+        let is_own_copy = matches!(&holder, Holder::Node(node) if *node == self.plan.node);
+        self.record_holder(holder, now);
         is_own_copy
     }
 
     pub(in crate::replay) fn record_unheld_delivery(&mut self, now: WallTime) {
-        self.record_holder(NOBODY.to_owned(), now);
+        self.record_holder(Holder::Nobody, now);
     }
 
     /// Records that the sites cannot replay something in this node's spool: it is not theirs, or it has waited here for so long
     /// that they would not select it.
     pub(in crate::replay) fn record_sole_copy_in_spool(&mut self, now: WallTime) {
         if self.plan.has_several_databases {
-            self.record_holder(OWN_LINKS.to_owned(), now);
+            self.record_holder(Holder::OwnLinks, now);
         }
     }
 
@@ -73,12 +68,16 @@ impl ReplayCoordinator {
 
     /// Gives up the copies that only the links have, because the spool cannot tell which new link should inherit them.
     pub(super) fn abandon_sole_copies(&mut self) {
-        if let Some(time) = self.state.held_by_ms.remove(OWN_LINKS) {
-            self.state.held_by_ms.insert(self.plan.node.clone(), time);
+        if let Some(time) = self.state.held_by_ms.remove(&Holder::OwnLinks) {
+            self.state.held_by_ms.insert(self.this_node(), time);
         }
     }
 
-    fn record_holder(&mut self, holder: String, now: WallTime) {
+    fn this_node(&self) -> Holder {
+        Holder::Node(self.plan.node.clone())
+    }
+
+    fn record_holder(&mut self, holder: Holder, now: WallTime) {
         let previous_time = self.state.held_by_ms.insert(holder, now);
         if previous_time.is_none_or(|time| now.since(time) >= SAVE_INTERVAL) {
             self.needs_saving = true;
@@ -94,9 +93,13 @@ impl ReplayCoordinator {
 
         // In a file from 0.6.0, only the sites hold anything.
         if self.plan.tracks_holders && self.state.held_by_ms.is_empty() {
-            let sites = self.plan.manual_sources.iter().map(|source| source.agent.clone());
+            let sites = self
+                .plan
+                .manual_sources
+                .iter()
+                .map(|source| Holder::Node(source.agent.clone()));
             self.state.held_by_ms = sites.map(|site| (site, delivered_at)).collect();
-            self.state.held_by_ms.remove(&self.plan.node);
+            self.state.held_by_ms.remove(&self.this_node());
         }
 
         // A holder may have been used again between the last save and the crash.
@@ -114,14 +117,17 @@ impl ReplayCoordinator {
         &self,
         restart: &GraphiteRestartRecord,
     ) -> Result<Vec<UpstreamBacklogRef>, &'static str> {
-        let mut sources = self.plan.automatic_sources(&restart.link)?.to_vec();
+        let mut sources = self
+            .plan
+            .automatic_sources(restart.link.as_deref().ok_or("no link is known")?)?
+            .to_vec();
 
         let predates_spool = !self.plan.tracks_holders
             && self
                 .state
                 .held_by_ms
                 .iter()
-                .any(|(holder, &time)| holder != OWN_LINKS && time >= restart.first_ms);
+                .any(|(holder, &time)| *holder != Holder::OwnLinks && time >= restart.first_ms);
         if predates_spool && restart.cause == ContactBreakCause::LinkReplaced {
             sources.clear();
         }
@@ -132,24 +138,24 @@ impl ReplayCoordinator {
     }
 
     /// Whether `holder` was recorded for some metrics that were written at `since` or later.
-    fn has_held_since(&self, holder: &str, since: WallTime) -> bool {
+    fn has_held_since(&self, holder: &Holder, since: WallTime) -> bool {
         self.state.held_by_ms.get(holder).is_some_and(|&time| time >= since)
     }
 
-    /// Whether `holder` has the only copy of some metrics that were written at `since` or later.
-    fn relies_on(&self, holder: &str, since: WallTime) -> bool {
-        !self.plan.tracks_holders || self.has_held_since(holder, since)
+    /// Whether `node` has the only copy of some metrics that were written at `since` or later.
+    fn relies_on(&self, node: &str, since: WallTime) -> bool {
+        !self.plan.tracks_holders || self.has_held_since(&Holder::Node(node.to_owned()), since)
     }
 
     /// Why the deliveries from `since` on cannot all be replayed, if nobody holds some of them.
     pub(super) fn describe_unheld_deliveries(&self, since: WallTime) -> Option<String> {
-        if self.has_held_since(NOBODY, since) {
+        if self.has_held_since(&Holder::Nobody, since) {
             return Some(
                 "some metrics had no copy, because 'hold' was off or the disk was full or slow".to_owned(),
             );
         }
 
-        let has_left_own_copies = !self.plan.tracks_holders && self.has_held_since(&self.plan.node, since);
+        let has_left_own_copies = !self.plan.tracks_holders && self.has_held_since(&self.this_node(), since);
         has_left_own_copies
             .then(|| "this consumer cannot replay the copies that it kept for an earlier link".to_owned())
     }
@@ -192,7 +198,7 @@ impl ReplayCoordinator {
                 .restarts
                 .iter()
                 .find(|restart| restart.replay == Some(replay.id))
-                && let Some(link) = self.plan.database_links.get(&restart.link)
+                && let Some(link) = self.link_settings(restart)
             {
                 // If the server was replaced, the link's present server shows at once that there is no evidence.
                 let server = link
@@ -224,7 +230,7 @@ impl ReplayCoordinator {
 
         replay.sources.retain(|source| source.agent != self.plan.node);
         let first_ms = replay.first_ms;
-        if self.plan.has_several_databases && !self.has_held_since(OWN_LINKS, first_ms) {
+        if self.plan.has_several_databases && !self.has_held_since(&Holder::OwnLinks, first_ms) {
             return;
         }
 

@@ -60,7 +60,7 @@ impl ReplayCoordinator {
     fn reassign_pending_replays(&mut self, new_links: &[String]) {
         for restart in std::mem::take(&mut self.state.restarts) {
             let mut successors = Vec::new();
-            if restart.state.is_pending() && !self.plan.database_links.contains_key(&restart.link) {
+            if restart.state.is_pending() && self.link_settings(&restart).is_none() {
                 let was_remote_write = restart.cause == ContactBreakCause::Restarted;
                 successors = self.find_successors(&restart.server, was_remote_write, new_links);
             }
@@ -71,9 +71,11 @@ impl ReplayCoordinator {
 
             for link in successors {
                 let state = RestartRecoveryState::Waiting;
-                self.state
-                    .restarts
-                    .push(GraphiteRestartRecord { link, state, ..restart.clone() });
+                self.state.restarts.push(GraphiteRestartRecord {
+                    link: Some(link),
+                    state,
+                    ..restart.clone()
+                });
             }
         }
     }

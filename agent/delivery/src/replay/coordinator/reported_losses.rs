@@ -32,7 +32,7 @@ impl ReplayCoordinator {
         self.state
             .restarts
             .iter()
-            .position(|restart| restart.is_ongoing && restart.link == link)
+            .position(|restart| restart.is_ongoing && restart.is_on(link))
     }
 
     pub(in crate::replay) fn record_reported_loss(&mut self, link: &str, loss: &ReportedLoss, now: WallTime) {
@@ -46,7 +46,7 @@ impl ReplayCoordinator {
 
         // The new loss includes any drops from the previous replay.
         for restart in &mut self.state.restarts {
-            if restart.link == link && restart.awaits_next_report() {
+            if restart.is_on(link) && restart.awaits_next_report() {
                 restart.state = RestartRecoveryState::Replayed;
                 restart.ended_ms = Some(now);
             }
@@ -85,11 +85,11 @@ impl ReplayCoordinator {
             if restart.cause == ContactBreakCause::ReportsStopped {
                 restart.last_ms = now;
             }
-            restart.is_ongoing = self
-                .plan
-                .database_links
-                .get(&restart.link)
-                .is_some_and(|link| link.has_graphite_web);
+            let link = restart
+                .link
+                .as_ref()
+                .and_then(|link| self.plan.database_links.get(link));
+            restart.is_ongoing = link.is_some_and(|link| link.has_graphite_web);
         }
     }
 
@@ -122,7 +122,7 @@ impl ReplayCoordinator {
             ended_ms: Some(now),
             reason: Some(reason.to_owned()),
             ..GraphiteRestartRecord::new(
-                "",
+                None,
                 instances,
                 cause,
                 TimeRange { first: first_ms, last: range.last },

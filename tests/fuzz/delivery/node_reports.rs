@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forwarder::fuzz::harness::{KIB, MIB, NOW_SECONDS, Seeds, assert_memory_within};
 use forwarder::{ClockOffset, WallTime, wire};
-use topology::model::InboundFeed;
+use topology::model::{InboundFeed, LinkFilter};
 
 use crate::acks::reply::AckReply;
 use crate::watermark::{
@@ -129,6 +129,8 @@ fn consumer_plan(has_end_to_end_acks: bool) -> WatermarkPlan {
             has_backlog: false,
             queue: name(),
             destination: OutletNextHop::Database(name()),
+            filter: LinkFilter::default(),
+            ring: None,
         }],
         ..WatermarkPlan::default()
     }

@@ -103,6 +103,11 @@ impl HashRing {
     /// Maximum number of shards per ring.
     pub(crate) const MAX_SHARDS: usize = ShardMask::BITS as usize;
 
+    /// The number of shards that get each metric.
+    pub fn replicas(&self) -> usize {
+        self.replicas
+    }
+
     /// Creates a ring that assigns each name to `replicas` shards, on different hosts if `is_diverse` is set. The
     /// caller must ensure that there are enough shards and hosts.
     pub(crate) fn new(

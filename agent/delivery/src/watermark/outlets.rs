@@ -1,6 +1,12 @@
 //! The routes by which metrics leave a node. Each of them has its own watermarks.
 
-use topology::model::{Agent, BacklogId, Consumer, DatabaseUpstream, Link, NodeMeshContext, RosterDatabase};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use topology::model::{
+    Agent, BacklogId, Consumer, DatabaseUpstream, Link, LinkFilter, NodeMeshContext, RingShard,
+    RosterDatabase,
+};
 
 /// The name of a consumer's backlog for samples that the database has rejected.
 pub const REJECTED_SAMPLES_BACKLOG: &str = "refused";
@@ -16,6 +22,10 @@ pub struct NodeEgressRoute {
     pub queue: String,
     /// Where the route leads.
     pub destination: OutletNextHop,
+    /// Selects the metrics of the queue that take this route.
+    pub(crate) filter: LinkFilter,
+    /// The shard, if the route belongs to a ring.
+    pub(crate) ring: Option<RingShard>,
 }
 
 impl NodeEgressRoute {
@@ -28,6 +38,8 @@ impl NodeEgressRoute {
                 has_backlog: true,
                 queue: queue.name.clone(),
                 destination: OutletNextHop::Node,
+                filter: LinkFilter::copy_all(),
+                ring: None,
             };
 
             for link in &agent.forward {
@@ -36,6 +48,8 @@ impl NodeEgressRoute {
                 };
 
                 let mut outlet = outlet(BacklogId::for_link(&link.name, &queue.name, &mesh.queues[0].name));
+                outlet.filter = link.filter.clone();
+                outlet.ring = link.ring.clone();
                 if let Some(database) = RosterDatabase::from_link(link, agent.host.as_deref()) {
                     outlet.destination = OutletNextHop::Database(database.name);
                 } else if link.upstream.is_broker() {
@@ -59,6 +73,47 @@ impl NodeEgressRoute {
         outlets
     }
 
+    /// Adds up a figure of several outlets, such as their backlogs. A metric that takes more than one of them counts once.
+    pub fn count_each_metric_once(figures: &[(&Self, u64)]) -> u64 {
+        // Outlets with the same patterns get the same metrics, and those with other patterns get other metrics.
+        let mut routed = BTreeMap::<&str, BTreeMap<Vec<String>, u64>>::new();
+        let mut copied = BTreeMap::<&str, u64>::new();
+        for &(outlet, figure) in figures {
+            let by_patterns = routed.entry(&outlet.queue).or_default();
+            let largest = if outlet.filter.is_copy {
+                copied.entry(&outlet.queue).or_default()
+            } else {
+                let patterns = outlet.filter.patterns.iter().map(ToString::to_string);
+                by_patterns.entry(patterns.collect()).or_default()
+            };
+            *largest = figure.max(outlet.total_of_ring(figures)).max(*largest);
+        }
+
+        let total_of_queue = |(queue, by_patterns): (&str, BTreeMap<_, u64>)| {
+            by_patterns
+                .values()
+                .sum::<u64>()
+                .max(copied.get(queue).copied().unwrap_or(0))
+        };
+        routed.into_iter().map(total_of_queue).sum()
+    }
+
+    /// The sum of the `figures` of this outlet's ring, per replica. 0 without a ring.
+    fn total_of_ring(&self, figures: &[(&Self, u64)]) -> u64 {
+        let Some(RingShard { ring, .. }) = &self.ring else {
+            return 0;
+        };
+
+        let shards = figures.iter().filter(|(other, _)| {
+            other.queue == self.queue
+                && other
+                    .ring
+                    .as_ref()
+                    .is_some_and(|shard| Arc::ptr_eq(&shard.ring, ring))
+        });
+        shards.map(|(_, figure)| figure).sum::<u64>() / ring.replicas() as u64
+    }
+
     /// The route from `consumer` to its database.
     pub(super) fn for_consumer(consumer: &Consumer) -> Self {
         let backlog = retry_backlog_name(consumer);
@@ -68,6 +123,8 @@ impl NodeEgressRoute {
             has_backlog: backlog.is_some(),
             queue: consumer.queue.clone(),
             destination: OutletNextHop::Database(database.name),
+            filter: LinkFilter::default(),
+            ring: None,
         }
     }
 }

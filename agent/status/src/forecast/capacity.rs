@@ -107,11 +107,6 @@ impl SpoolCapacity {
         }
     }
 
-    /// The lines per second that the node is expected to accept during an outage.
-    pub(crate) fn expected_ingest_rate(&self) -> f64 {
-        self.accepted_lines.expected()
-    }
-
     /// The lines per second that `link` is expected to get during an outage.
     pub(super) fn expected_rate(&self, link: &str) -> f64 {
         // A link also counts the metrics that it resends or replays.

@@ -72,21 +72,18 @@ impl BacklogInputs<'_> {
             return None;
         }
 
-        let outlooks = self.links(outlets).map(|link| BacklogOutlook {
+        let outlook = self.total_outlook(outlets, |link| BacklogOutlook {
             waiting_metrics: link.waiting_lines(),
             oldest_seconds: link.waiting_since_ms.map_or(0, |time| self.now.since(time).as_secs()),
             ..self.forecast.outlook(self.spool, link, self.now)
         });
-        Some(SiteBacklog::from_outlook(self.count_each_metric_once(outlooks)))
+        Some(SiteBacklog::from_outlook(outlook))
     }
 
     /// The metrics of each origin that have yet to pass `outlets`, which lead to the same place.
     pub(crate) fn outlooks(&self, outlets: &[&NodeEgressRoute]) -> OriginOutlooks {
         let plan = &self.watermarks.plan;
-        let link_outlooks = self
-            .links(outlets)
-            .map(|link| self.forecast.outlook(self.spool, link, self.now));
-        let local = self.count_each_metric_once(link_outlooks);
+        let local = self.total_outlook(outlets, |link| self.forecast.outlook(self.spool, link, self.now));
 
         let mut outlooks = OriginOutlooks::new();
         for (origin, &outlook) in self.feeds(outlets).flat_map(|feed| &feed.outlooks) {
@@ -174,20 +171,27 @@ impl BacklogInputs<'_> {
         shares
     }
 
-    /// Adds up the `outlooks` of several links. They may split the node's metrics, or each get a copy.
-    fn count_each_metric_once(&self, outlooks: impl Iterator<Item = BacklogOutlook>) -> BacklogOutlook {
+    /// Adds up the outlooks of the links of `outlets`. They may split the node's metrics, or each get a copy.
+    fn total_outlook(
+        &self,
+        outlets: &[&NodeEgressRoute],
+        outlook_of: impl Fn(&SpoolLinkReport) -> BacklogOutlook,
+    ) -> BacklogOutlook {
         let mut total = BacklogOutlook::default();
-        let mut largest_backlog = 0;
-        for outlook in outlooks {
-            total = total.plus(outlook);
-            largest_backlog = largest_backlog.max(outlook.waiting_metrics);
+        let mut backlogs = Vec::new();
+        let mut rates = Vec::new();
+        for link in &self.spool.links {
+            if let Some(&outlet) = outlets.iter().find(|outlet| outlet.name == link.name) {
+                let outlook = outlook_of(link);
+                total = total.plus(outlook);
+                backlogs.push((outlet, outlook.waiting_metrics));
+                rates.push((outlet, outlook.metrics_per_minute));
+            }
         }
 
-        let node_rate = self.forecast.capacity.expected_ingest_rate() * 60.0;
-        let copies = round_to_count(total.metrics_per_minute as f64 / node_rate.max(1.0)).max(1);
         BacklogOutlook {
-            waiting_metrics: largest_backlog.max(total.waiting_metrics / copies),
-            metrics_per_minute: total.metrics_per_minute / copies,
+            waiting_metrics: NodeEgressRoute::count_each_metric_once(&backlogs),
+            metrics_per_minute: NodeEgressRoute::count_each_metric_once(&rates),
             ..total
         }
     }

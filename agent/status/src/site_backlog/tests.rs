@@ -1,5 +1,5 @@
 use delivery::{HUB_TOPOLOGY, OriginOutlooks, WatermarkTestNode};
-use forwarder::{BatchOrigin, ClockOffset, ClockReading, TimeRange, WallTime};
+use forwarder::{BatchOrigin, ClockOffset, TimeRange, WallTime};
 use spool::{BatchTotals, SpoolLinkReport, SpoolReport};
 
 use super::*;
@@ -160,40 +160,6 @@ fn link_report(name: &str, accepted_lines: i64, lines: i64) -> SpoolLinkReport {
 }
 
 #[test]
-fn links_that_split_the_metrics_add_up_and_copies_do_not() {
-    let topology = "mesh: m
-agents: { us: { forward: [{ name: a, to: 'graphite://a' }, { name: b, to: 'graphite://b' }] } }";
-    let watermarks = &WatermarkTestNode::new(topology, "us").snapshot(at(10));
-    let outlets = Vec::from_iter(&watermarks.plan.outlets);
-
-    // The site has accepted 1,000 lines.
-    for (lines_per_link, queued_lines, expected) in
-        [(500, [500, 500], 1000), (500, [500, 0], 500), (1000, [1000, 1000], 1000), (1000, [1000, 0], 1000)]
-    {
-        let mut spool = SpoolReport {
-            links: vec![link_report("a", 0, 0), link_report("b", 0, 0)],
-            ..SpoolReport::default()
-        };
-        let mut forecast = SpoolForecast::default();
-        forecast.update(&spool, &[], ClockReading { wall: at(0), wall_offset: ClockOffset(0) });
-
-        spool.accepted.lines = 1000;
-        spool.links = vec![
-            link_report("a", lines_per_link, queued_lines[0]),
-            link_report("b", lines_per_link, queued_lines[1]),
-        ];
-        forecast.update(&spool, &[], ClockReading { wall: at(10), wall_offset: ClockOffset(0) });
-
-        let inputs = BacklogInputs { watermarks, spool: &spool, forecast: &forecast, now: at(10) };
-        assert_eq!(
-            inputs.spool_backlog(&outlets).unwrap().metrics,
-            expected,
-            "{lines_per_link} {queued_lines:?}"
-        );
-    }
-}
-
-#[test]
 fn a_site_that_has_all_missing_metrics_is_asked_instead_of_estimated() {
     let shown = |source, metrics, oldest_seconds| {
         let writer = SiteBacklog {
@@ -248,4 +214,44 @@ fn a_measured_figure_beats_an_estimate_only_for_the_same_database() {
     let metrics =
         [0, 1, 2, 3, 4].map(|count| SiteBacklog::combine(&views[..count]).map(|backlog| backlog.metrics));
     assert_eq!(metrics, [None, Some(900), Some(5), Some(70), Some(60)]);
+}
+
+#[test]
+fn links_that_split_the_metrics_add_up_and_copies_do_not() {
+    let pair =
+        |keys: &str| format!("[{{ name: a, to: 'graphite://a'{keys} }}, {{ name: b, to: 'graphite://b' }}]");
+    let ring = |replicas: u8| {
+        format!("{{ graphite: {{ ring: ['a:2003', 'b:2003', 'c:2003'], replicas: {replicas} }} }}")
+    };
+
+    for (forward, queued_lines, expected) in [
+        (pair(", match: a.**"), &[500, 500][..], 1000),
+        (pair(", match: a.**"), &[500, 0], 500),
+        (pair(""), &[1000, 1000], 1000),
+        (pair(""), &[1000, 0], 1000),
+        (pair(", match: a.**, copy: true"), &[300, 1000], 1000),
+        (ring(1), &[300, 300, 300], 900),
+        (ring(2), &[600, 600, 600], 900),
+        (ring(2), &[600, 0, 0], 600),
+    ] {
+        let topology = format!("mesh: m\nagents: {{ us: {{ forward: {forward} }} }}");
+        let watermarks = &WatermarkTestNode::new(&topology, "us").snapshot(at(10));
+        let outlets = Vec::from_iter(&watermarks.plan.outlets);
+
+        let links = outlets.iter().zip(queued_lines);
+        let spool = &SpoolReport {
+            links: links
+                .map(|(outlet, &lines)| link_report(&outlet.name, lines, lines))
+                .collect(),
+            ..SpoolReport::default()
+        };
+
+        let inputs = BacklogInputs {
+            watermarks,
+            spool,
+            forecast: &SpoolForecast::default(),
+            now: at(10),
+        };
+        assert_eq!(inputs.spool_backlog(&outlets).unwrap().metrics, expected, "{forward} {queued_lines:?}");
+    }
 }

@@ -20,8 +20,7 @@ fn the_admin_state_keeps_its_format() {
 
 #[test]
 fn the_watermark_file_keeps_its_format() {
-    let snapshot = read_snapshot("watermark_state");
-    assert_eq!(json!(WatermarkFile::parse(snapshot.to_string().as_bytes())), snapshot);
+    assert_round_trip::<WatermarkFile>("watermark_state");
 }
 
 #[test]

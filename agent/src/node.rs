@@ -83,7 +83,7 @@ pub(crate) async fn run(
 
     let setup = heap::reallocate_and_trim(setup);
     let admin_state = if setup.is_agent() {
-        AdminStateStore::load(&setup.spool.dir).await
+        AdminStateStore::load(&setup.spool.dir)
     } else {
         AdminStateStore::default()
     };

@@ -137,6 +137,8 @@ struct WatermarkTrackerState {
     abandoned_evictions: Vec<UnverifiedRange>,
     /// The evicted metrics that may still be acknowledged. They hold back the watermark, so the next hops need not know.
     awaited_evictions: Vec<UnverifiedRange>,
+    /// The period of which an unreadable state file had the record.
+    unreadable_range: Option<UnverifiedRange>,
 
     in_progress: InProgressMessages,
     reader_spools: ReaderSpoolLossDetector,
@@ -517,6 +519,7 @@ impl WatermarkTracker {
         ranges.extend_from_slice(&state.abandoned_evictions);
         ranges.extend_from_slice(&state.awaited_evictions);
         ranges.extend(state.reconciliation.rerouted_range.clone());
+        ranges.extend(state.unreadable_range.clone());
         ranges.extend_from_slice(&state.reader_spools.unverified);
 
         UnverifiedRange::sort_and_dedup(ranges.into_iter())
@@ -530,7 +533,8 @@ impl WatermarkTrackerState {
         let own_ranges = self
             .abandoned_evictions
             .iter()
-            .chain(&self.reconciliation.rerouted_range);
+            .chain(&self.reconciliation.rerouted_range)
+            .chain(&self.unreadable_range);
         let latest_unverified = own_ranges.max_by_key(|range| range.detected_ms);
 
         WatermarkMessage {

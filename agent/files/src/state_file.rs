@@ -1,4 +1,4 @@
-//! Atomically replaces the state files that a node keeps beside its spool.
+//! Loads and atomically replaces the state files that a node keeps beside its spool.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use forwarder::WallTime;
+use serde::de::DeserializeOwned;
 
 use crate::durable_file::{FileReplacement, sync_parent_directory};
 
@@ -17,6 +18,41 @@ thread_local! {
 #[cfg(feature = "test-util")]
 pub fn run_inline_on_this_thread() {
     RUNS_INLINE.set(true);
+}
+
+/// A state file that exists, but whose content is lost.
+#[derive(Debug, Clone, Copy)]
+pub struct UnreadableFile {
+    /// When it was last written, if that is known.
+    pub modified_at: Option<WallTime>,
+}
+
+/// Loads a JSON file at startup. A missing file has the default content.
+///
+/// An unreadable file is kept as `NAME.corrupt`, and is logged with the `consequence` of its loss.
+pub fn load<T: DeserializeOwned + Default>(path: &Path, consequence: &str) -> Result<T, UnreadableFile> {
+    read_json(path).map_err(|error| {
+        let modified_at = modification_time(path);
+
+        // The file also keeps its name until it is replaced, so that a crash before then cannot hide the loss.
+        let kept_path = path.with_added_extension("corrupt");
+        let is_kept = fs::rename(path, &kept_path).is_ok();
+        fs::hard_link(&kept_path, path).ok();
+
+        let kept_as = is_kept.then(|| tracing::field::display(kept_path.display()));
+        tracing::warn!(file = %path.display(), kept_as, %error, "cannot read a state file, so {consequence}");
+        UnreadableFile { modified_at }
+    })
+}
+
+/// Reads a JSON file without changing anything, as a command does. A missing file has the default content.
+pub fn read_json<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
+    match fs::read(path) {
+        Ok(json) => Ok(serde_json::from_slice(&json)?),
+        // A problem with the directory is reported when the spool is opened.
+        Err(_) if !path.exists() => Ok(T::default()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Reads the content of `path`.
@@ -71,8 +107,14 @@ pub async fn write_time(path: &Path, time: WallTime) {
 
 /// Returns the time that [`write_time`] has stored, if any.
 pub async fn read_time(path: &Path) -> Option<WallTime> {
-    let metadata = run_on_blocking_thread(path, std::fs::metadata).await.ok()?;
-    Some(WallTime::EPOCH + metadata.modified().ok()?.duration_since(UNIX_EPOCH).ok()?)
+    run_on_blocking_thread(path, |path| Ok(modification_time(&path)))
+        .await
+        .ok()?
+}
+
+fn modification_time(path: &Path) -> Option<WallTime> {
+    let modified_at = fs::metadata(path).ok()?.modified().ok()?;
+    Some(WallTime::EPOCH + modified_at.duration_since(UNIX_EPOCH).ok()?)
 }
 
 /// Runs `work` on the file at `path`.
@@ -89,4 +131,29 @@ pub async fn run_on_blocking_thread<T: Send + 'static>(
     // Boxed, because tokio's task machinery is compiled again for each type of closure.
     let task: Box<dyn FnOnce() -> io::Result<T> + Send> = Box::new(|| work(path));
     tokio::task::spawn_blocking(task).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_file_is_kept_and_stays_unreadable_until_it_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.json");
+        let load = || load::<Vec<u8>>(&path, "nothing is known");
+        assert!(load().unwrap().is_empty());
+
+        for content in ["", "[1,", "{}", "\0\0"] {
+            fs::write(&path, content).unwrap();
+            assert!(load().unwrap_err().modified_at.is_some());
+            assert!(load().is_err());
+
+            let mut replacement = FileReplacement::new(&path).unwrap();
+            replacement.write(b"[7]").unwrap();
+            replacement.commit().unwrap();
+            assert_eq!(load().unwrap(), [7]);
+            assert_eq!(fs::read_to_string(dir.path().join("state.json.corrupt")).unwrap(), content);
+        }
+    }
 }

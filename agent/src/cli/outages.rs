@@ -2,7 +2,6 @@
 //! The history is stored on disk, so it is also available while the node is stopped.
 
 use std::cmp::Reverse;
-use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,7 +28,7 @@ use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextSt
 use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
 use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
-use crate::node::watermark_file::{self, WatermarkFile};
+use crate::node::watermark_file::WatermarkFile;
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
@@ -127,8 +126,7 @@ impl OutageHistory {
     pub(super) fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = ReadOnlySpool::open(dir)?;
         let losses = spool.losses()?;
-        let json = fs::read(dir.join(watermark_file::FILE_NAME)).unwrap_or_default();
-        let WatermarkFile { watermarks, sites } = WatermarkFile::parse(&json);
+        let WatermarkFile { watermarks, sites } = WatermarkFile::read(dir)?;
         let spool_ranges = spool
             .unverified_metrics()?
             .into_iter()
@@ -140,7 +138,7 @@ impl OutageHistory {
             spool_created_at: watermarks.spool_created_ms,
             gaps: sites.into_gaps(),
             downtimes: watermarks.downtimes,
-            restarts: DatabaseRecoveryHistory::load(dir).restarts,
+            restarts: DatabaseRecoveryHistory::read(dir)?.restarts,
             losses,
             rejections: collect_rejections(spool.link_reports()?),
         })

@@ -11,7 +11,6 @@ use std::pin::pin;
 use files::state_file;
 use forwarder::{LinkState, LinkWatch, WallTime};
 use serde::{Deserialize, Serialize};
-use tokio::fs;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use topology::model::is_same_or_parent_link;
@@ -125,19 +124,9 @@ pub(super) async fn run_unless_paused<F: Future<Output = anyhow::Result<()>>>(
 
 impl AdminStateStore {
     /// Loads the saved state from the spool directory `dir`.
-    pub(super) async fn load(dir: &Path) -> Self {
+    pub(super) fn load(dir: &Path) -> Self {
         let file = dir.join(ADMIN_STATE_FILE);
-        let result = match fs::read(&file).await {
-            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
-            // Directory errors are reported when the spool is opened.
-            Err(_) if !file.exists() => Ok(DesiredAdminState::default()),
-            Err(error) => Err(error),
-        };
-
-        let state = result.unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "cannot read the admin state file; any drain or link pause is cancelled");
-            DesiredAdminState::default()
-        });
+        let state = state_file::load(&file, "any drain or link pause is cancelled").unwrap_or_default();
         Self { file, desired: watch::Sender::new(state) }
     }
 
@@ -200,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn admin_commands_survive_a_restart_and_keep_their_first_timestamp() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = AdminStateStore::load(dir.path()).await;
+        let admin_state = AdminStateStore::load(dir.path());
         let link = || "eu".to_owned();
 
         admin_state
@@ -220,7 +209,7 @@ mod tests {
             draining_since_ms: Some(WallTime(1)),
             paused_since_ms: [(link(), WallTime(2))].into(),
         };
-        assert_eq!(*AdminStateStore::load(dir.path()).await.subscribe().borrow(), expected);
+        assert_eq!(*AdminStateStore::load(dir.path()).subscribe().borrow(), expected);
 
         for command in [AdminCommand::CancelDrain, AdminCommand::Resume(link()), AdminCommand::CancelDrain] {
             admin_state.apply_command(&command, WallTime(9)).await.unwrap();
@@ -231,7 +220,7 @@ mod tests {
     #[tokio::test]
     async fn an_admin_command_takes_effect_even_if_it_cannot_be_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = AdminStateStore::load(&dir.path().join("gone")).await;
+        let admin_state = AdminStateStore::load(&dir.path().join("gone"));
 
         assert!(
             admin_state
@@ -245,7 +234,7 @@ mod tests {
     #[tokio::test]
     async fn a_pause_ends_with_its_link() {
         let dir = tempfile::tempdir().unwrap();
-        let admin_state = AdminStateStore::load(dir.path()).await;
+        let admin_state = AdminStateStore::load(dir.path());
         for link in ["old", "eu", "us:/queue/b"] {
             admin_state
                 .apply_command(&AdminCommand::Pause(link.to_owned()), WallTime(1))
@@ -255,7 +244,7 @@ mod tests {
 
         admin_state.clear_pauses_except(&["eu", "us", "older"]).await;
 
-        let state = AdminStateStore::load(dir.path()).await.subscribe().borrow().clone();
+        let state = AdminStateStore::load(dir.path()).subscribe().borrow().clone();
         assert_eq!(state.paused_since_ms.keys().collect::<Vec<_>>(), ["eu", "us:/queue/b"]);
         assert_eq!(state.paused_parent_link("eu:/queue/b"), Some("eu"));
         assert_eq!(state.paused_parent_link("eu"), None);

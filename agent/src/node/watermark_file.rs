@@ -2,16 +2,19 @@
 
 use std::path::Path;
 
+use anyhow::Context as _;
 use delivery::SavedWatermarkState;
-use files::state_file;
+use files::state_file::{self, UnreadableFile};
 use forwarder::WallTime;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use status::sites::SavedSiteHistory;
 
-pub(crate) const FILE_NAME: &str = "marks.json";
+const FILE_NAME: &str = "marks.json";
 
 /// The content of the file.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "Value")]
 pub(crate) struct WatermarkFile {
     #[serde(flatten)]
     pub(crate) watermarks: SavedWatermarkState,
@@ -19,21 +22,28 @@ pub(crate) struct WatermarkFile {
     pub(crate) sites: SavedSiteHistory,
 }
 
+/// Reads each part from its own keys. A flattened struct could not read maps with numeric keys.
+impl TryFrom<Value> for WatermarkFile {
+    type Error = serde_json::Error;
+
+    fn try_from(json: Value) -> Result<Self, Self::Error> {
+        Ok(Self {
+            watermarks: Deserialize::deserialize(&json)?,
+            sites: Deserialize::deserialize(&json)?,
+        })
+    }
+}
+
 impl WatermarkFile {
-    /// Reads each part from its own keys. A flattened struct could not read maps with numeric keys.
-    pub(crate) fn parse(json: &[u8]) -> Self {
-        Self {
-            watermarks: serde_json::from_slice(json).unwrap_or_default(),
-            sites: serde_json::from_slice(json).unwrap_or_default(),
-        }
+    /// Loads the file in `dir` at startup.
+    pub(super) fn load(dir: &Path) -> Result<Self, UnreadableFile> {
+        state_file::load(&dir.join(FILE_NAME), "the deliveries of the last day count as unverified")
     }
 
-    /// Loads the file in `dir`. If it is unreadable, the watermarks are unknown until new ones arrive.
-    pub(super) async fn load(dir: &Path) -> Self {
-        match state_file::read(&dir.join(FILE_NAME)).await {
-            Ok(json) => Self::parse(&json),
-            Err(_) => Self::default(),
-        }
+    /// Reads the file in `dir` for a command.
+    pub(crate) fn read(dir: &Path) -> anyhow::Result<Self> {
+        let path = dir.join(FILE_NAME);
+        state_file::read_json(&path).with_context(|| format!("cannot read {}", path.display()))
     }
 
     /// Replaces the file in `dir` with `content`, if that differs. Failure is harmless, because older watermarks remain
@@ -57,7 +67,7 @@ impl WatermarkFile {
 /// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
 /// can detect a replaced spool.
 pub(super) async fn record_spool_creation(dir: &Path, now: WallTime) {
-    let mut file = WatermarkFile::load(dir).await;
+    let mut file = WatermarkFile::load(dir).unwrap_or_default();
     let mut content = file.clone();
     content.watermarks.spool_created_ms = Some(now);
     file.update(dir, content).await;

@@ -10,7 +10,7 @@ use tests::clients::load::send_plaintext;
 use tests::deployment::single_agent::{AgentFixture, LINK};
 use tests::packetboat::{PacketboatProcess, run_packetboat};
 use tests::points::TestPoints;
-use tests::wait::poll_until;
+use tests::wait::{ok_if, poll_until};
 
 /// Longer than both the stall detection time and the maximum reconnect backoff.
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -176,4 +176,40 @@ fn the_downtime_of_a_killed_agent_is_recorded() {
     let output = run_packetboat(&["outages", "--dir", &fixture.spool_dir().display().to_string()]);
     let output = String::from_utf8(output.stdout).unwrap();
     assert!(output.contains("NOT RUNNING") && output.contains(" 6h"), "{output}");
+}
+
+#[test]
+fn unreadable_state_files_are_kept_and_what_they_covered_is_unverified() {
+    let fixture = AgentFixture::new("unreadable");
+    let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
+    let mut agent = fixture.start_agent(&topology);
+    let points = TestPoints::new("unreadable", 100, 100);
+    send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
+    fixture.wait_for_empty_backlog(&agent);
+    assert!(agent.terminate(TEST_TIMEOUT).success());
+
+    let file_names = ["restarts.json", "marks.json"];
+    for name in file_names {
+        std::fs::write(fixture.spool_dir().join(name), "{ damaged").unwrap();
+    }
+
+    // The second start reads the files that the first one has written.
+    for _ in 0..2 {
+        let mut agent = fixture.start_agent(&topology);
+        wait_for_problem(&agent, "database ", "may have lost metrics");
+        poll_until(TEST_TIMEOUT, "the unverified range and the replay", || {
+            let ranges = agent.status()["unverified"].clone();
+            let replayed = fixture.sink.ledger().compare(&points, points.all()).duplicates;
+            ok_if(
+                ranges[0]["reason"] == "state_unreadable" && replayed >= points.count() as u64,
+                format!("{ranges}, {replayed} replayed"),
+            )
+        });
+        assert!(agent.terminate(TEST_TIMEOUT).success());
+    }
+
+    for name in file_names {
+        let kept_file = fixture.spool_dir().join(format!("{name}.corrupt"));
+        assert_eq!(std::fs::read_to_string(kept_file).unwrap(), "{ damaged");
+    }
 }

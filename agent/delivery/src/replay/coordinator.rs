@@ -10,6 +10,7 @@ mod uptime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use files::state_file::UnreadableFile;
 use forwarder::{TimeRange, WallTime};
 
 use self::requests::{AgentClockSample, new_replay};
@@ -82,6 +83,53 @@ impl ReplayCoordinator {
             .database_links
             .get(link)
             .is_some_and(LinkReplaySettings::is_remote_write)
+    }
+
+    /// The history that replaces an unreadable `file`: a crash while every link was delivering. The breaks that were still
+    /// unrepaired are unknown, so the longest range that their replay can have had is unverified.
+    pub(super) fn assume_worst_history(
+        &self,
+        file: UnreadableFile,
+        now: WallTime,
+    ) -> DatabaseRecoveryHistory {
+        let saved_at = file.modified_at.unwrap_or(now).min(now);
+        let mut history = DatabaseRecoveryHistory::default();
+
+        for (link, settings) in &self.plan.database_links {
+            let Some(window) = settings.window else { continue };
+            let range = TimeRange {
+                first: saved_at - window * (MAX_WINDOWS_PER_REPLAY + 1),
+                last: now,
+            };
+
+            for server in settings.servers.iter().map(ToString::to_string) {
+                let mut restart = GraphiteRestartRecord::new(
+                    Some(link),
+                    &server,
+                    ContactBreakCause::HistoryUnreadable,
+                    range,
+                    now,
+                );
+                restart.expects_replay = true;
+                restart.mark_unverified("any unfinished replay is forgotten".to_owned(), now);
+                history.restarts.push(restart);
+                history
+                    .delivered_ms
+                    .entry(link.clone())
+                    .or_default()
+                    .insert(server, saved_at);
+            }
+        }
+
+        if self.plan.tracks_holders {
+            let holders = self
+                .plan
+                .manual_sources
+                .iter()
+                .map(|source| Holder::Node(source.agent.clone()));
+            history.held_by_ms = holders.map(|holder| (holder, saved_at)).collect();
+        }
+        history
     }
 
     /// Continues from `saved_state`. The restart is a break for all servers but the `still_watched` ones.

@@ -7,6 +7,7 @@ use std::future::ready;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use files::state_file::UnreadableFile;
 use forwarder::Clock;
 use forwarder::sink::graphite::{ContactLost, GraphiteContact, GraphiteSocketConnector};
 use futures_util::future::join_all;
@@ -47,11 +48,14 @@ impl ReplayManager {
     /// the first delivery.
     pub async fn restore(
         &self,
-        saved_state: DatabaseRecoveryHistory,
+        saved_state: Result<DatabaseRecoveryHistory, UnreadableFile>,
         mut watches: Vec<SuspendedWatch>,
         network: &dyn GraphiteSocketConnector,
         clock: &Clock,
     ) {
+        let saved_state = saved_state
+            .unwrap_or_else(|file| self.coordinator.lock().assume_worst_history(file, clock.now()));
+
         // The saved state may lack a break.
         if !saved_state.has_stopped_cleanly {
             watches.clear();

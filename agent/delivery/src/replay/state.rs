@@ -1,11 +1,12 @@
 //! The database restarts and replays of a writer, and the file that keeps them across its own restarts.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
-use files::state_file;
+use anyhow::Context as _;
+use files::state_file::{self, UnreadableFile};
 use forwarder::{DatabaseTag, LogThrottle, TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -201,6 +202,8 @@ pub enum ContactBreakCause {
     LatePointsDiscarded,
     /// VictoriaMetrics has started since the last delivery.
     Restarted,
+    /// This node has lost its record of the earlier breaks.
+    HistoryUnreadable,
     /// The record is from another release.
     #[default]
     #[serde(other)]
@@ -223,6 +226,7 @@ impl ContactBreakCause {
             Self::RelayDrops => "the relay could not forward them",
             Self::CarbonDrops | Self::LatePointsDiscarded => "it has counted drops",
             Self::Restarted => "it has restarted",
+            Self::HistoryUnreadable => "this node could not read its record of earlier breaks",
             Self::Unknown => "contact was lost",
         }
     }
@@ -236,7 +240,7 @@ impl ContactBreakCause {
             | Self::CarbonDrops
             | Self::LatePointsDiscarded => "dropped metrics",
             Self::Moved => "was replaced",
-            Self::ReportsStopped | Self::ReportMissing => "may have lost metrics",
+            Self::ReportsStopped | Self::ReportMissing | Self::HistoryUnreadable => "may have lost metrics",
             _ => "may have lost its cache",
         }
     }
@@ -245,7 +249,7 @@ impl ContactBreakCause {
     pub fn database(self) -> &'static str {
         match self {
             Self::Restarted => "VictoriaMetrics",
-            Self::Moved => "database",
+            Self::Moved | Self::HistoryUnreadable => "database",
             _ => "Graphite",
         }
     }
@@ -394,10 +398,15 @@ impl ReplaySourceProgress {
 }
 
 impl DatabaseRecoveryHistory {
-    /// Reads the state in `dir`. Without a readable file, no earlier delivery is known.
-    pub fn load(dir: &Path) -> Self {
-        let json = fs::read(dir.join(STATE_FILE)).unwrap_or_default();
-        serde_json::from_slice(&json).unwrap_or_default()
+    /// Loads the file in `dir` at startup.
+    pub fn load(dir: &Path) -> Result<Self, UnreadableFile> {
+        state_file::load(&dir.join(STATE_FILE), "the latest deliveries are replayed, and count as unverified")
+    }
+
+    /// Reads the file in `dir` for a command.
+    pub fn read(dir: &Path) -> anyhow::Result<Self> {
+        let path = dir.join(STATE_FILE);
+        state_file::read_json(&path).with_context(|| format!("cannot read {}", path.display()))
     }
 
     /// Whether new series are being dropped or replayed, and that has not lasted for long.

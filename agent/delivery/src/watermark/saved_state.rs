@@ -1,14 +1,16 @@
 //! The watermark state that a node keeps across restarts.
 
-use forwarder::WallTime;
+use files::state_file::UnreadableFile;
+use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
 use super::reader_spools::ReaderSpoolLossDetector;
 use super::reconcile::BrokerQueuesToReconcile;
+use super::unverified::RANGE_MERGE_WINDOW;
 use super::{
-    AgentDowntime, InboundFeedKey, MIN_RANGES_PER_FEED, OriginWatermarks, UnverifiedRange, WatermarkPlan,
-    WatermarkTracker, WatermarkTrackerState,
+    AgentDowntime, InboundFeedKey, MIN_RANGES_PER_FEED, OriginWatermarks, UnverifiedDeliveryReason,
+    UnverifiedRange, WatermarkPlan, WatermarkTracker, WatermarkTrackerState,
 };
 
 /// Maximum number of ranges per run that a feed saves to disk.
@@ -38,6 +40,8 @@ pub struct SavedWatermarkState {
     routes: BrokerQueuesToReconcile,
     #[serde(skip_serializing_if = "Option::is_none")]
     rerouted: Option<UnverifiedRange>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreadable: Option<UnverifiedRange>,
     #[serde(skip_serializing_if = "ReaderSpoolLossDetector::is_empty")]
     reader_spools: ReaderSpoolLossDetector,
 }
@@ -57,6 +61,7 @@ impl SavedWatermarkState {
             }
         }
         ranges.extend(self.rerouted.clone());
+        ranges.extend(self.unreadable.clone());
         ranges.extend_from_slice(&self.reader_spools.unverified);
 
         UnverifiedRange::sort_and_dedup(ranges.into_iter())
@@ -79,8 +84,24 @@ impl WatermarkTracker {
             competitors: competitors.map(|competitor| competitor.name.clone()).collect(),
             routes: state.reconciliation.routes.clone(),
             rerouted: state.reconciliation.rerouted_range.clone(),
+            unreadable: state.unreadable_range.clone(),
             reader_spools: state.reader_spools.clone(),
         }
+    }
+
+    /// Records that the saved state is lost, and with it the unverified ranges that the status was showing.
+    pub fn record_unreadable_state(&self, file: UnreadableFile, now: WallTime) {
+        let state = &mut *self.0.lock();
+        let period = TimeRange {
+            first: file.modified_at.unwrap_or(now).min(now) - RANGE_MERGE_WINDOW,
+            last: now,
+        };
+        state.unreadable_range = Some(UnverifiedRange::new(
+            &state.plan.node,
+            UnverifiedDeliveryReason::StateUnreadable,
+            period,
+            now,
+        ));
     }
 
     /// Continues from the `saved` state at startup. The state of another node only identifies the spool.
@@ -100,6 +121,7 @@ impl WatermarkTracker {
         state.planned_at = saved.planned_ms;
         state.reader_spools = saved.reader_spools;
         state.reconciliation.rerouted_range = saved.rerouted;
+        state.unreadable_range = saved.unreadable;
         state.reconciliation.routes = saved.routes;
         state.reconciliation.routes.reconfigure(&state.plan.outlets);
     }

@@ -16,7 +16,7 @@ use topology::humanize::format_count;
 /// Maximum number of spools tracked per sender.
 const MAX_SPOOLS_PER_SENDER: usize = 8;
 /// A feed keeps one unrecorded range. It grows instead of being replaced while the status still shows it.
-const RANGE_MERGE_WINDOW: Duration = Duration::from_secs(24 * 3600);
+pub(super) const RANGE_MERGE_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// A time range in which metrics from a node may be missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +51,8 @@ pub enum UnverifiedDeliveryReason {
     Unacknowledged,
     /// The agent stopped using a broker queue, and its new route cannot verify what it had sent there.
     Rerouted,
+    /// The node could not read its record of what it had yet to verify.
+    StateUnreadable,
     /// The broker may have lost the messages, or a consumer whose records cannot be read may have written them.
     #[serde(other)]
     Unrecorded,
@@ -112,6 +114,7 @@ impl UnverifiedDeliveryReason {
                 "it gave up on batches that no consumer has acknowledged, or did not finish a replay"
             }
             Self::Rerouted => "it stopped using a broker queue that may not have been empty",
+            Self::StateUnreadable => "it could not read its record of the watermarks",
             Self::Unrecorded => "no consumer has a record of some of its messages",
         }
     }

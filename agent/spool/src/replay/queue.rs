@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use files::durable_file::FileReplacement;
+use files::state_file;
 use forwarder::WallTime;
 
 use super::ReplayCounters;
@@ -118,13 +119,10 @@ impl ReplayQueue {
     /// Loads the requests that an earlier process has left in `dir`.
     pub(crate) fn load(dir: &Path) -> Self {
         let mut queue = Self { dir: dir.to_owned(), links: BTreeMap::new() };
-        let file = dir.join(QUEUE_FILE);
-        let Ok(json) = fs::read(&file) else { return queue };
+        let consequence = "the unfinished replays are forgotten; repeat any `spool replay`";
+        let requests: Vec<(LinkRowId, QueuedReplay)> =
+            state_file::load(&dir.join(QUEUE_FILE), consequence).unwrap_or_default();
 
-        let requests: Vec<(LinkRowId, QueuedReplay)> = serde_json::from_slice(&json).unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "cannot read the unfinished replays; repeat any `spool replay`");
-            Vec::new()
-        });
         for (link, mut request) in requests {
             // Only sending the lines again shows which later lines they have overwritten.
             request.selection.only_once = false;

@@ -25,7 +25,7 @@ pub(super) struct SharedPollerResources {
 impl SharedPollerResources {
     pub(super) async fn load(spool_dir: &Path) -> Self {
         Self {
-            munin_positions: MuninHistoryPositions::load(spool_dir).await,
+            munin_positions: MuninHistoryPositions::load(spool_dir),
             claimed_names: MuninMetricNameOwners::default(),
             memory_budget: ResourceBudget::new(poll::MEMORY_BUDGET_BYTES),
         }

@@ -191,6 +191,10 @@ fn unverified_remedy(reason: UnverifiedDeliveryReason) -> &'static str {
             "it had acknowledged them from its own spool. If the link has `hold`, resend that period from \
              this agent with `packetboat spool replay`. Nothing is missing if the reader was drained first"
         }
+        UnverifiedDeliveryReason::StateUnreadable => {
+            "no metric is lost by that, but any earlier warning is. Check the graphs for that period, and the disk of \
+             the spool. The file is kept there as marks.json.corrupt"
+        }
         UnverifiedDeliveryReason::Rerouted => {
             "keep a consumer on the old queue until it is empty. Nothing is missing after that"
         }

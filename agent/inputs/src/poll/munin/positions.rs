@@ -24,17 +24,10 @@ struct MuninPositionFile {
 
 impl MuninHistoryPositions {
     /// Reads the file from the spool directory `dir`.
-    pub async fn load(dir: &Path) -> Self {
+    pub fn load(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
-        let positions = match read_positions(&path).await {
-            Ok(positions) => positions,
-            Err(error) => {
-                let path = path.display();
-                tracing::warn!(%path, %error, "cannot read the munin position file; fetching the last day from each munin-node again");
-                BTreeMap::new()
-            }
-        };
-
+        let positions: BTreeMap<_, _> =
+            state_file::load(&path, "the last day is fetched from each munin-node again").unwrap_or_default();
         Self(Arc::new(MuninPositionFile { path, positions: positions.into() }))
     }
 
@@ -53,15 +46,6 @@ impl MuninHistoryPositions {
     }
 }
 
-/// Reads the file. A missing file has no positions.
-async fn read_positions(path: &Path) -> io::Result<BTreeMap<String, i64>> {
-    match state_file::read(path).await {
-        Ok(json) => Ok(serde_json::from_slice(&json)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-        Err(error) => Err(error),
-    }
-}
-
 /// Replaces the file atomically.
 async fn write_positions(path: &Path, positions: &BTreeMap<String, i64>) -> io::Result<()> {
     state_file::replace_atomically(path, serde_json::to_vec(positions)?).await
@@ -74,17 +58,17 @@ mod tests {
     #[tokio::test]
     async fn positions_survive_a_restart_and_a_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let positions = MuninHistoryPositions::load(dir.path()).await;
+        let positions = MuninHistoryPositions::load(dir.path());
         assert_eq!(positions.get("web1:4949").await, None);
 
         positions.set_and_save("web1:4949", 5).await;
         positions.set_and_save("web2:4949", 7).await;
-        assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, Some(5));
+        assert_eq!(MuninHistoryPositions::load(dir.path()).get("web1:4949").await, Some(5));
 
         tokio::fs::write(dir.path().join(FILE_NAME), "{ damaged")
             .await
             .unwrap();
-        assert_eq!(MuninHistoryPositions::load(dir.path()).await.get("web1:4949").await, None);
+        assert_eq!(MuninHistoryPositions::load(dir.path()).get("web1:4949").await, None);
     }
 
     /// Other releases read this file after an upgrade or a rollback.
@@ -94,7 +78,7 @@ mod tests {
         let path = dir.path().join("munin.json");
         tokio::fs::write(&path, r#"{"web2:4949":1700000300}"#).await.unwrap();
 
-        let positions = MuninHistoryPositions::load(dir.path()).await;
+        let positions = MuninHistoryPositions::load(dir.path());
         assert_eq!(positions.get("web2:4949").await, Some(1_700_000_300));
 
         positions.set_and_save("web1:4949", 1_700_000_000).await;

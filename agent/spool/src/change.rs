@@ -8,23 +8,28 @@ mod ring;
 use std::fmt;
 
 use forwarder::WallTime;
+use move_target::prepare_move;
+use ring::BacklogToRingMove;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use topology::model::{NamePattern, PatternError};
 
+use crate::backlog::set_aside::{on_batches_requeued, requeue_set_aside};
 use crate::block::MAX_SEGMENTS_PER_BLOCK;
+use crate::change::replay::queue_replay;
+use crate::change::ring::move_into_ring;
 use crate::ids::BatchDeliveryState::{self, Held, Queued, SetAside, Unacknowledged};
 use crate::ids::{BatchRowId, LinkRowId};
+use crate::replay::abandon_replays;
 use crate::replay::queue::ReplayQueue;
 use crate::replay::request::ReplaySelection;
 use crate::space::SpaceGrant;
+use crate::store::Store;
 use crate::tables::bodies::BatchBodyReader;
 use crate::tables::deliveries::{self, DeliveryToChange};
 use crate::tables::links::{self, StoredLink};
 use crate::tables::names::QueueAndOriginTables;
 use crate::{DropReason, Spool, SpoolClosedError, SpoolError, SpoolLinkConfig};
-use move_target::prepare_move;
-use ring::BacklogToRingMove;
 
 /// Batches changed per slice.
 const MAX_CHANGED_PER_SLICE: usize = 200;
@@ -470,13 +475,13 @@ impl Spool {
     /// Prepares a change. [`Self::apply_change_slice`] then applies it slice by slice.
     pub fn begin_change(&mut self, change: SpoolChange) -> Result<SpoolChangeProgress, SpoolChangeError> {
         let mut progress = SpoolChangeProgress::begin(
-            &self.db,
-            &self.config.links,
+            &self.store.db,
+            &self.store.config.links,
             change,
-            self.table_cache.next_id.previous(),
+            self.store.table_cache.next_id.previous(),
         )?;
 
-        progress.include_discarded_replays(&self.db, &self.in_memory.replays)?;
+        progress.include_discarded_replays(&self.store.db, &self.store.replays)?;
         Ok(progress)
     }
 
@@ -487,13 +492,13 @@ impl Spool {
         now: WallTime,
     ) -> Result<bool, SpoolError> {
         while let Some(link) = progress.links_with_discarded_replays.pop() {
-            self.abandon_replays(link, now)?;
+            abandon_replays(&mut self.store, link, now)?;
         }
 
         let mut slice = progress.select_next_slice(
-            &self.db,
-            &self.in_memory.replays,
-            self.budget.limits.max_slice_bytes(),
+            &self.store.db,
+            &self.store.replays,
+            self.store.space.budget.limits.max_slice_bytes(),
         )?;
 
         // The slice may start deep inside a block, and commits must not wait while all of that is decoded.
@@ -501,18 +506,18 @@ impl Spool {
             && progress.reads_lines()
             && progress.decode_slices < MAX_SEGMENTS_PER_BLOCK
         {
-            let has_reached_batch = self
-                .table_cache
-                .body_readers
-                .general
-                .decode_slice_toward(&self.db, block, batch)?;
+            let has_reached_batch = self.store.table_cache.body_readers.general.decode_slice_toward(
+                &self.store.db,
+                block,
+                batch,
+            )?;
             if !has_reached_batch {
                 progress.decode_slices += 1;
                 return Ok(true);
             }
         }
 
-        match self.apply_change_if_space_allows(progress, &mut slice.deliveries, now)? {
+        match apply_change_if_space_allows(&mut self.store, progress, &mut slice.deliveries, now)? {
             SpaceGrant::Now => {}
             SpaceGrant::Soon => return Ok(true),
             SpaceGrant::AfterDelivery => return Ok(false),
@@ -525,113 +530,117 @@ impl Spool {
             && slice.next_cursor.is_none()
             && !progress.is_dry_run
         {
-            self.queue_replay(progress, &list.link, selection, now)?;
+            queue_replay(&mut self.store, progress, &list.link, selection, now)?;
         }
         Ok(has_more)
     }
+}
 
-    /// Applies the change to `deliveries`, if the budget grants the space that it needs.
-    fn apply_change_if_space_allows(
-        &mut self,
-        progress: &mut SpoolChangeProgress,
-        deliveries: &mut [DeliveryToChange],
-        now: WallTime,
-    ) -> Result<SpaceGrant, SpoolError> {
-        if progress.is_dry_run || matches!(progress.action, SpoolChangeAction::Replay(_)) {
-            let cache = &mut self.table_cache;
-            progress.count_matching_lines(
-                &self.db,
-                &mut cache.names,
-                &mut cache.body_readers.general,
-                deliveries,
-            )?;
-            return Ok(SpaceGrant::Now);
-        }
-
-        self.requeue_unacknowledged(deliveries)?;
-        if let Some(ring) = &mut progress.ring {
-            return self.move_into_ring(ring, deliveries, now);
-        }
-
-        self.apply_action(&progress.action, deliveries, now)?;
-        Ok(SpaceGrant::Now)
+/// Applies the change to `deliveries`, if the budget grants the space that it needs.
+fn apply_change_if_space_allows(
+    store: &mut Store,
+    progress: &mut SpoolChangeProgress,
+    deliveries: &mut [DeliveryToChange],
+    now: WallTime,
+) -> Result<SpaceGrant, SpoolError> {
+    if progress.is_dry_run || matches!(progress.action, SpoolChangeAction::Replay(_)) {
+        let cache = &mut store.table_cache;
+        progress.count_matching_lines(
+            &store.db,
+            &mut cache.names,
+            &mut cache.body_readers.general,
+            deliveries,
+        )?;
+        return Ok(SpaceGrant::Now);
     }
 
-    /// Returns the unacknowledged batches in `deliveries` to the backlog, from where they can be moved or discarded.
-    fn requeue_unacknowledged(&mut self, deliveries: &mut [DeliveryToChange]) -> Result<(), SpoolError> {
-        if deliveries.iter().all(|delivery| delivery.state != Unacknowledged) {
-            return Ok(());
-        }
-
-        self.transact(|transaction| {
-            for delivery in deliveries
-                .iter_mut()
-                .filter(|delivery| delivery.state == Unacknowledged)
-            {
-                transaction.requeue_sent_batch(delivery.link, delivery.batch)?;
-                delivery.state = Queued;
-            }
-            Ok(())
-        })
+    requeue_unacknowledged(store, deliveries)?;
+    if let Some(ring) = &mut progress.ring {
+        return move_into_ring(store, ring, deliveries, now);
     }
 
-    /// Applies an `action` that needs no space.
-    fn apply_action(
-        &mut self,
-        action: &SpoolChangeAction,
-        deliveries: &[DeliveryToChange],
-        now: WallTime,
-    ) -> Result<(), SpoolError> {
-        match action {
-            SpoolChangeAction::Discard => self.transact(|transaction| {
-                for delivery in deliveries {
-                    transaction.drop_batch(delivery.link, delivery.batch, DropReason::Discarded, now)?;
-                }
-                Ok(())
-            }),
-            SpoolChangeAction::RetrySetAside => {
-                // Batches that are not set aside are already queued.
-                let set_aside: Vec<_> = deliveries
-                    .iter()
-                    .filter(|delivery| delivery.state == SetAside)
-                    .collect();
-                let Some(first) = set_aside.first() else { return Ok(()) };
+    apply_action(store, &progress.action, deliveries, now)?;
+    Ok(SpaceGrant::Now)
+}
 
-                let ids: Vec<_> = set_aside.iter().map(|delivery| delivery.batch).collect();
-                self.requeue_set_aside(first.link, &ids)
-            }
-            SpoolChangeAction::MoveTo(target) => match links::find_id_by_name(&self.db, target)? {
-                Some(target) => self.move_to_link(target, deliveries),
-                None => Ok(()),
-            },
-            // `apply_change_if_space_allows` handles these itself.
-            SpoolChangeAction::RequeueUnacknowledged | SpoolChangeAction::Replay(_) => Ok(()),
-        }
+/// Returns the unacknowledged batches in `deliveries` to the backlog, from where they can be moved or discarded.
+fn requeue_unacknowledged(store: &mut Store, deliveries: &mut [DeliveryToChange]) -> Result<(), SpoolError> {
+    if deliveries.iter().all(|delivery| delivery.state != Unacknowledged) {
+        return Ok(());
     }
 
-    /// Moves batches to the backlog of `target`.
-    fn move_to_link(&mut self, target: LinkRowId, deliveries: &[DeliveryToChange]) -> Result<(), SpoolError> {
-        let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else {
-            return Ok(());
-        };
-
-        self.transact(|transaction| {
-            for delivery in deliveries {
-                transaction.move_delivery(delivery.link, target, delivery.state, delivery.batch)?;
-            }
-            Ok(())
-        })?;
-
-        let first_set_aside = if first.state == SetAside {
-            Some(first.batch)
-        } else {
-            None
-        };
-        self.on_batches_requeued(first_set_aside);
-
-        if let Some(link) = self.links.iter().find(|link| link.id == target) {
-            link.leases.rewind_for_requeued_rows(first.batch, last.batch);
+    store.transact(|transaction| {
+        for delivery in deliveries
+            .iter_mut()
+            .filter(|delivery| delivery.state == Unacknowledged)
+        {
+            transaction.requeue_sent_batch(delivery.link, delivery.batch)?;
+            delivery.state = Queued;
         }
         Ok(())
+    })
+}
+
+/// Applies an `action` that needs no space.
+fn apply_action(
+    store: &mut Store,
+    action: &SpoolChangeAction,
+    deliveries: &[DeliveryToChange],
+    now: WallTime,
+) -> Result<(), SpoolError> {
+    match action {
+        SpoolChangeAction::Discard => store.transact(|transaction| {
+            for delivery in deliveries {
+                transaction.drop_batch(delivery.link, delivery.batch, DropReason::Discarded, now)?;
+            }
+            Ok(())
+        }),
+        SpoolChangeAction::RetrySetAside => {
+            // Batches that are not set aside are already queued.
+            let set_aside: Vec<_> = deliveries
+                .iter()
+                .filter(|delivery| delivery.state == SetAside)
+                .collect();
+            let Some(first) = set_aside.first() else { return Ok(()) };
+
+            let ids: Vec<_> = set_aside.iter().map(|delivery| delivery.batch).collect();
+            requeue_set_aside(store, first.link, &ids)
+        }
+        SpoolChangeAction::MoveTo(target) => match links::find_id_by_name(&store.db, target)? {
+            Some(target) => move_to_link(store, target, deliveries),
+            None => Ok(()),
+        },
+        // `apply_change_if_space_allows` handles these itself.
+        SpoolChangeAction::RequeueUnacknowledged | SpoolChangeAction::Replay(_) => Ok(()),
     }
+}
+
+/// Moves batches to the backlog of `target`.
+fn move_to_link(
+    store: &mut Store,
+    target: LinkRowId,
+    deliveries: &[DeliveryToChange],
+) -> Result<(), SpoolError> {
+    let (Some(first), Some(last)) = (deliveries.first(), deliveries.last()) else {
+        return Ok(());
+    };
+
+    store.transact(|transaction| {
+        for delivery in deliveries {
+            transaction.move_delivery(delivery.link, target, delivery.state, delivery.batch)?;
+        }
+        Ok(())
+    })?;
+
+    let first_set_aside = if first.state == SetAside {
+        Some(first.batch)
+    } else {
+        None
+    };
+    on_batches_requeued(store, first_set_aside);
+
+    if let Some(link) = store.backlog.links.iter().find(|link| link.id == target) {
+        link.leases.rewind_for_requeued_rows(first.batch, last.batch);
+    }
+    Ok(())
 }

@@ -25,13 +25,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::backlog::LinkLeases;
 use crate::commit_policy::{MAX_GROUP_ACKS, OpenBatchTiming};
 use crate::handle::full_queues::FullQueues;
 use crate::handle::group::CommitGroup;
 use crate::handle::pending::{FinishedLease, PendingSpoolWork, ReadAheadRequest};
 use crate::handle::write_request::{CommitResultGuard, QueuedWrite, WriteMemoryPermit};
 use crate::ids::LinkIndex;
-use crate::leases::LinkLeases;
 use crate::space::budget::SpoolWritePurpose;
 use crate::tables::losses::InputLoss;
 use crate::unacked::SharedEndToEndAckState;
@@ -97,9 +97,15 @@ struct ConfiguredLinks {
 impl ConfiguredLinks {
     fn from_spool(spool: &Spool) -> Arc<Self> {
         Arc::new(Self {
-            leases: spool.links.iter().map(|link| Arc::clone(&link.leases)).collect(),
-            configs: spool.config.links.clone(),
-            sets: spool.config.link_sets.clone(),
+            leases: spool
+                .store
+                .backlog
+                .links
+                .iter()
+                .map(|link| Arc::clone(&link.leases))
+                .collect(),
+            configs: spool.store.config.links.clone(),
+            sets: spool.store.config.link_sets.clone(),
         })
     }
 }
@@ -136,8 +142,8 @@ impl SpoolHandle {
     /// Returns a handle for `spool`, and the worker to run on a dedicated thread.
     pub fn new(spool: Spool, metrics: Arc<impl CommitObserver>, clock: Clock) -> (Self, SpoolThread) {
         // Uncommitted batches must fit into the headroom below the limit.
-        let has_little_headroom =
-            spool.budget.limits.headroom_bytes() < (MAX_UNCOMMITTED_BATCHES * MAX_BATCH_RAW_BYTES) as u64;
+        let has_little_headroom = spool.store.space.budget.limits.headroom_bytes()
+            < (MAX_UNCOMMITTED_BATCHES * MAX_BATCH_RAW_BYTES) as u64;
         let max_batches = if has_little_headroom {
             MAX_UNCOMMITTED_BATCHES / 2
         } else {
@@ -155,7 +161,7 @@ impl SpoolHandle {
             failures,
             pending: Arc::default(),
             links: ConfiguredLinks::from_spool(&spool),
-            shared_ack_state: Arc::clone(&spool.in_memory.ack_tracker.shared),
+            shared_ack_state: Arc::clone(&spool.store.acks.shared),
             change_lock: Arc::default(),
         };
 
@@ -358,7 +364,11 @@ impl SpoolHandle {
     ) -> Result<bool, SpoolClosedError> {
         let loss = InputLoss { reason: DropReason::AtBroker, lines, arrived_at: accepted_at };
         let record_loss = move |spool: &mut Spool| {
-            if !spool.try_reserve_space(SpoolWritePurpose::Bookkeeping) {
+            if !spool
+                .store
+                .space
+                .try_reserve_space(&spool.store.db, SpoolWritePurpose::Bookkeeping)
+            {
                 return Ok(false);
             }
             spool.transact(|transaction| transaction.record_loss_for_origin(&loss, sender, now))?;

@@ -82,7 +82,7 @@ impl Spool {
     /// The batches in retry backoff.
     pub fn batches_in_backoff(&self) -> Vec<BatchInBackoff> {
         let mut batches = Vec::new();
-        for (config, link) in self.config.links.iter().zip(&self.links) {
+        for (config, link) in self.store.config.links.iter().zip(&self.store.backlog.links) {
             for rows in link.leases.rows_in_backoff() {
                 batches.push(BatchInBackoff {
                     link: config.name.clone(),
@@ -96,7 +96,7 @@ impl Spool {
 
     /// The latest dead letter of each sender and reason, newest first, and at most `limit` of them.
     pub fn latest_dead_letters(&self, limit: usize) -> Result<Vec<DeadLetterGroup>, SpoolError> {
-        Ok(dead_letters::read_latest_groups(&self.db, limit)?)
+        Ok(dead_letters::read_latest_groups(&self.store.db, limit)?)
     }
 }
 

@@ -17,7 +17,9 @@ use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::salvage::MAX_SLICE_BYTES;
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
+use crate::space::reclaim::make_space;
 use crate::sqlite::with_suffix;
+use crate::store::Store;
 use crate::tables::bodies::BatchBodyReader;
 use crate::tables::held::{self, ReplayCopy};
 use crate::tables::link_rows::LinkRowAssignments;
@@ -26,7 +28,7 @@ use crate::tables::names::QueueAndOriginTables;
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{deliveries, fragments, leased_batch, links, migration};
 use crate::transaction::ReplaySeqAllocator;
-use crate::{DropReason, Spool, SpoolConfig, SpoolError};
+use crate::{DropReason, SpoolConfig, SpoolError};
 
 /// A spool file whose backlog is being merged.
 pub(crate) struct SpoolMerge {
@@ -217,10 +219,22 @@ impl BatchReader {
     }
 }
 
-impl Spool {
+/// The other spool files whose backlogs are being merged into this one.
+pub(crate) struct SpoolMerges(Vec<SpoolMerge>);
+
+impl SpoolMerges {
+    /// Opens the files that are waiting in the spool's directory.
+    pub(crate) fn open(config: &SpoolConfig) -> Self {
+        Self(SpoolMerge::open_all(config))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The lines for the link `name` that are still in other files.
     pub(crate) fn unmerged_lines(&self, name: &str) -> i64 {
-        let backlogs = self.in_memory.merges.iter().flat_map(|merge| &merge.backlogs);
+        let backlogs = self.0.iter().flat_map(|merge| &merge.backlogs);
         backlogs
             .filter(|backlog| backlog.link_name == name)
             .map(|backlog| backlog.lines)
@@ -228,114 +242,115 @@ impl Spool {
     }
 
     /// Copies one slice, if the spool has space for it. Returns whether more work is ready.
-    pub(crate) fn run_merge_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        if self.in_memory.merges.is_empty() {
+    pub(crate) fn run_merge_step(&mut self, store: &mut Store, now: WallTime) -> Result<bool, SpoolError> {
+        if self.0.is_empty() {
             return Ok(false);
         }
-        match self.make_space(SpoolWritePurpose::Replay, now)? {
+        match make_space(store, SpoolWritePurpose::Replay, now)? {
             SpaceGrant::Now => {}
             SpaceGrant::Soon => return Ok(true),
             SpaceGrant::AfterDelivery => return Ok(false),
         }
 
         // The files take turns.
-        let mut merge = self.in_memory.merges.remove(0);
+        let mut merge = self.0.remove(0);
         if merge.backlogs.is_empty() {
-            self.end_merge(merge)?;
+            end_merge(store, merge)?;
             return Ok(true);
         }
 
-        let result = self.copy_next_slice(&mut merge);
-        self.in_memory.merges.push(merge);
+        let result = copy_next_slice(store, &mut merge);
+        self.0.push(merge);
         result
     }
+}
 
-    fn copy_next_slice(&mut self, merge: &mut SpoolMerge) -> Result<bool, SpoolError> {
-        let SpoolMerge { reader: Some(reader), backlogs, losses, .. } = merge else {
-            return Ok(false);
-        };
+fn copy_next_slice(store: &mut Store, merge: &mut SpoolMerge) -> Result<bool, SpoolError> {
+    let SpoolMerge { reader: Some(reader), backlogs, losses, .. } = merge else {
+        return Ok(false);
+    };
 
-        for (index, backlog) in backlogs.iter_mut().enumerate() {
-            let link = self
-                .config
-                .links
-                .iter()
-                .position(|link| link.name == backlog.link_name)
-                .map(LinkIndex);
-            if let Some(link) = link
-                && !self.may_merge_into(link)?
-            {
-                continue;
+    for (index, backlog) in backlogs.iter_mut().enumerate() {
+        let link = store
+            .config
+            .links
+            .iter()
+            .position(|link| link.name == backlog.link_name)
+            .map(LinkIndex);
+        if let Some(link) = link
+            && !may_merge_into(store, link)?
+        {
+            continue;
+        }
+
+        // An error in the other file must not count as corruption of this one.
+        let slice = reader.read_slice(backlog).unwrap_or_default();
+        let Some(link) = link.filter(|_| !slice.is_empty()) else {
+            if backlog.lines > 0 {
+                losses.push(unmerged_loss(backlog.lines, backlog.accepted_at));
             }
-
-            // An error in the other file must not count as corruption of this one.
-            let slice = reader.read_slice(backlog).unwrap_or_default();
-            let Some(link) = link.filter(|_| !slice.is_empty()) else {
-                if backlog.lines > 0 {
-                    losses.push(unmerged_loss(backlog.lines, backlog.accepted_at));
-                }
-                backlogs.remove(index);
-                return Ok(true);
-            };
-
-            self.append_slice(link, backlog, &slice)?;
-            if let Err(error) = reader.delete_slice(backlog, &slice) {
-                tracing::debug!(%error, "merged batches will be sent again if the agent restarts during the merge");
-            }
+            backlogs.remove(index);
             return Ok(true);
-        }
-        Ok(false)
-    }
-
-    /// A large merge proceeds at the pace of each link, so that a link that is down leaves space for the others.
-    fn may_merge_into(&self, link: LinkIndex) -> Result<bool, SpoolError> {
-        let has_ample_space = self.budget.usage.backlog_bytes < self.budget.limits.max_size_bytes / 4;
-        let backlog = tally::link_total(&self.db, self.links[link].id, TallyAccount::Backlog)?;
-        Ok(has_ample_space || backlog.estimated_file_bytes() < MAX_SLICE_BYTES)
-    }
-
-    fn append_slice(
-        &mut self,
-        link: LinkIndex,
-        backlog: &mut UnmergedBacklog,
-        slice: &[UnmergedBatch],
-    ) -> Result<(), SpoolError> {
-        let mut sequence = match backlog.sequence {
-            Some(sequence) => sequence,
-            None => ReplaySeqAllocator::for_database(&self.db, None)?,
         };
-        self.transact(|transaction| {
-            for batch in slice {
-                transaction.append_copy(link, &batch.copy, batch.accepted_at, &mut sequence)?;
-            }
-            Ok(())
-        })?;
 
-        backlog.sequence = Some(sequence);
+        append_slice(store, link, backlog, &slice)?;
+        if let Err(error) = reader.delete_slice(backlog, &slice) {
+            tracing::debug!(%error, "merged batches will be sent again if the agent restarts during the merge");
+        }
+        return Ok(true);
+    }
+    Ok(false)
+}
+
+/// A large merge proceeds at the pace of each link, so that a link that is down leaves space for the others.
+fn may_merge_into(store: &Store, link: LinkIndex) -> Result<bool, SpoolError> {
+    let has_ample_space =
+        store.space.budget.usage.backlog_bytes < store.space.budget.limits.max_size_bytes / 4;
+    let backlog = tally::link_total(&store.db, store.backlog.links[link].id, TallyAccount::Backlog)?;
+    Ok(has_ample_space || backlog.estimated_file_bytes() < MAX_SLICE_BYTES)
+}
+
+fn append_slice(
+    store: &mut Store,
+    link: LinkIndex,
+    backlog: &mut UnmergedBacklog,
+    slice: &[UnmergedBatch],
+) -> Result<(), SpoolError> {
+    let mut sequence = match backlog.sequence {
+        Some(sequence) => sequence,
+        None => ReplaySeqAllocator::for_database(&store.db, None)?,
+    };
+    store.transact(|transaction| {
         for batch in slice {
-            backlog.next_batch = batch.id.next();
-            backlog.lines -= batch.lines;
+            transaction.append_copy(link, &batch.copy, batch.accepted_at, &mut sequence)?;
         }
         Ok(())
-    }
+    })?;
 
-    fn end_merge(&mut self, merge: SpoolMerge) -> Result<(), SpoolError> {
-        self.transact(|transaction| merge.losses.iter().try_for_each(|loss| transaction.record_loss(loss)))?;
-
-        let is_complete = merge.losses.is_empty();
-        let file = merge.finish();
-        if is_complete {
-            tracing::warn!(
-                file = %file.display(),
-                "the backlog of the spool file that was found has been merged; delete the file, unless you need its dead letters or its history"
-            );
-        } else {
-            tracing::error!(
-                file = %file.display(),
-                "the spool file that was found has open aggregates, unreadable batches, or a backlog without a link; to export them, \
-                 move it to another directory as spool.db"
-            );
-        }
-        Ok(())
+    backlog.sequence = Some(sequence);
+    for batch in slice {
+        backlog.next_batch = batch.id.next();
+        backlog.lines -= batch.lines;
     }
+    Ok(())
+}
+
+fn end_merge(store: &mut Store, merge: SpoolMerge) -> Result<(), SpoolError> {
+    store.transact(|transaction| merge.losses.iter().try_for_each(|loss| transaction.record_loss(loss)))?;
+
+    let is_complete = merge.losses.is_empty();
+    let file = merge.finish();
+    if is_complete {
+        tracing::warn!(
+            file = %file.display(),
+            "the backlog of the spool file that was found has been merged; delete the file, unless you need its dead letters or its history"
+        );
+    } else {
+        tracing::error!(
+            file = %file.display(),
+            "the spool file that was found has open aggregates, unreadable batches, or a backlog without a link; to export them, \
+             move it to another directory as spool.db"
+        );
+    }
+    Ok(())
 }

@@ -10,18 +10,19 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize, Serializer};
 use topology::model::OverflowPolicy;
 
+use crate::backlog::{LinkLeases, SpoolLink};
 use crate::file::reserve::disk_free_bytes;
 use crate::ids::BatchDeliveryState::{Queued, Unacknowledged};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::leases::LinkLeases;
 use crate::replay::queue::ReplayQueue;
 use crate::space::limits::{SpoolLimits, SpoolUsage};
-use crate::tables::dead_letters::ForbiddenLines;
+use crate::store::Store;
+use crate::tables::dead_letters::{self, ForbiddenLines};
 use crate::tables::links::{self, StoredLink};
 use crate::tables::rejections::{self, RejectedSamplesSummary};
 use crate::tables::tally::{LinkTallyTotals, TallyAccount};
-use crate::tables::{batches, dead_letters, deliveries, held};
-use crate::{BatchTotals, DropReason, ResendStats, Spool, SpoolConfig, SpoolError, SpoolLink};
+use crate::tables::{batches, deliveries, held};
+use crate::{BatchTotals, DropReason, ResendStats, Spool, SpoolConfig, SpoolError};
 
 /// A backlog is reported downstream only once it is this old. Newer lines are usually in flight, and a quiet link would
 /// take a minute to correct the value.
@@ -129,7 +130,7 @@ pub struct SpoolLinkReport {
     pub queued_since_ms: Option<WallTime>,
     /// When the oldest line of the backlog was accepted, or a replay was requested.
     pub oldest_ms: Option<WallTime>,
-    /// Like `oldest_ms`, for the fresh lane only; see `leases/freshness.rs`.
+    /// Like `oldest_ms`, for the fresh lane only; see `backlog/freshness.rs`.
     pub fresh_oldest_ms: Option<WallTime>,
     /// Everything that the next hop has confirmed.
     pub delivered: BatchTotals,
@@ -398,28 +399,29 @@ fn serialize_dropped<S: Serializer>(
 impl Spool {
     /// A summary of the spool's contents.
     pub fn report(&self) -> Result<SpoolReport, SpoolError> {
-        let Self { db, config, disk, table_cache, .. } = self;
+        let Store { db, config, space, table_cache, .. } = &self.store;
 
         // Otherwise each query locks and unlocks the file.
         let _read_transaction = db.unchecked_transaction()?;
-        let usage = self.usage()?;
+        let usage = self.store.usage()?;
         let node_accounts = LinkTallyTotals::read(db, LinkRowId::NODE)?;
-        let file_bytes = disk.file.database_bytes();
+        let file_bytes = space.file.database_bytes();
 
-        let mut links = read_link_reports(db, &self.in_memory.replays, Some(config))?;
-        for ((index, link_config), link) in LinkIndex::enumerate(&config.links).zip(&self.links) {
+        let mut links = read_link_reports(db, &self.store.replays, Some(config))?;
+        for ((index, link_config), link) in LinkIndex::enumerate(&config.links).zip(&self.store.backlog.links)
+        {
             for report in links.iter_mut().filter(|report| report.name == link_config.name) {
                 report.keeps_order = !link_config.fresh_first;
-                report.max_backlog_bytes = self.max_link_bytes(index);
+                report.max_backlog_bytes = self.store.max_link_bytes(index);
                 report.max_age = link_config.max_age;
-                report.backlog.lines += self.unmerged_lines(&report.name);
+                report.backlog.lines += self.merges.unmerged_lines(&report.name);
                 report.waiting_metrics = report.waiting_lines();
-                self.add_runtime_state(report, link)?;
+                add_runtime_state(&self.store, report, link)?;
             }
         }
 
         let mut full_queues = Vec::new();
-        for (queue, &is_full) in config.queues.iter().zip(self.full_queues().iter()) {
+        for (queue, &is_full) in config.queues.iter().zip(self.store.full_queues().iter()) {
             if is_full {
                 full_queues.push(queue.name.clone());
             }
@@ -444,68 +446,67 @@ impl Spool {
             dead_letters: table_cache.dead_letters.rows,
             evicted_dead_letters: table_cache.dead_letters.evicted_count,
             forbidden_lines,
-            missing: self.count_unreceived_by_origin()?,
+            missing: count_unreceived_by_origin(&self.store)?,
             file_bytes,
             used_bytes: used_bytes_without_seq_records(usage, &links),
             wal_bytes: usage.wal_bytes,
-            limit_bytes: self.budget.limits.max_size_bytes,
+            limit_bytes: self.store.space.budget.limits.max_size_bytes,
             disk_available_bytes: available_bytes,
-            disk_shortfall_bytes: self.disk_bytes_needed_to_resume(),
-            is_full: self.is_full(),
+            disk_shortfall_bytes: self.store.space.disk_bytes_needed_to_resume(),
+            is_full: self.store.space.is_full(),
             full_queues,
             links,
         })
     }
+}
 
-    fn count_unreceived_by_origin(&self) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
-        let mut counts = BTreeMap::new();
-        for origin in &self.config.fully_routed_origins {
-            counts.insert(
-                origin.clone(),
-                self.table_cache.seq_records.count_missing_batches(&self.db, origin)?,
-            );
-        }
-        Ok(counts)
+fn count_unreceived_by_origin(store: &Store) -> Result<BTreeMap<String, i64>, rusqlite::Error> {
+    let mut counts = BTreeMap::new();
+    for origin in &store.config.fully_routed_origins {
+        counts.insert(
+            origin.clone(),
+            store
+                .table_cache
+                .seq_records
+                .count_missing_batches(&store.db, origin)?,
+        );
+    }
+    Ok(counts)
+}
+
+/// Adds the link state that exists only in the running agent.
+fn add_runtime_state(
+    store: &Store,
+    report: &mut SpoolLinkReport,
+    link: &SpoolLink,
+) -> Result<(), rusqlite::Error> {
+    report.batches_in_backoff = link.leases.rows_in_backoff().len();
+
+    let acks = &store.acks;
+    if report.unacknowledged_lines() > 0 {
+        report.unacknowledged_since_ms = acks.oldest_confirmation(link.id);
+    }
+    // An evicted batch has no row that tells its age.
+    if report.evicted_lines > 0 {
+        report.waiting_since_ms = earliest(report.waiting_since_ms, report.unacknowledged_since_ms);
     }
 
-    /// Adds the link state that exists only in the running agent.
-    fn add_runtime_state(
-        &self,
-        report: &mut SpoolLinkReport,
-        link: &SpoolLink,
-    ) -> Result<(), rusqlite::Error> {
-        report.batches_in_backoff = link.leases.rows_in_backoff().len();
+    report.resent = acks.resends.get(&link.id).copied().unwrap_or_default();
 
-        let acks = &self.in_memory.ack_tracker;
-        if report.unacknowledged_lines() > 0 {
-            report.unacknowledged_since_ms = acks.oldest_confirmation(link.id);
-        }
-        // An evicted batch has no row that tells its age.
-        if report.evicted_lines > 0 {
-            report.waiting_since_ms = earliest(report.waiting_since_ms, report.unacknowledged_since_ms);
-        }
-
-        report.resent = acks.resends.get(&link.id).copied().unwrap_or_default();
-
-        if report.set_aside.batches > 0 {
-            report.rejections = self.maintenance.rejections.borrow_mut().get_or_refresh(
-                &self.db,
-                link.id,
-                report.set_aside,
-            )?;
-        }
-
-        // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
-        if let Some(oldest_fresh) = oldest_fresh_accept_time(&self.db, link.id, &link.leases)? {
-            let stalled_since = match (report.oldest_ms, report.confirmed_ms) {
-                (Some(accepted_at), Some(confirmed_at)) => accepted_at.max(confirmed_at),
-                (Some(time), None) | (None, Some(time)) => time,
-                (None, None) => oldest_fresh,
-            };
-            report.fresh_oldest_ms = Some(stalled_since.clamp(oldest_fresh - MAX_STALL_AGE, oldest_fresh));
-        }
-        Ok(())
+    if report.set_aside.batches > 0 {
+        report.rejections = store.backlog.rejections(&store.db, link.id, report.set_aside)?;
     }
+
+    // Fresh batches soon become backlog, but still count as delayed while the next hop confirms nothing.
+    if let Some(oldest_fresh) = oldest_fresh_accept_time(&store.db, link.id, &link.leases)? {
+        let stalled_since = match (report.oldest_ms, report.confirmed_ms) {
+            (Some(accepted_at), Some(confirmed_at)) => accepted_at.max(confirmed_at),
+            (Some(time), None) | (None, Some(time)) => time,
+            (None, None) => oldest_fresh,
+        };
+        report.fresh_oldest_ms = Some(stalled_since.clamp(oldest_fresh - MAX_STALL_AGE, oldest_fresh));
+    }
+    Ok(())
 }
 
 /// Bytes in use, excluding the records. The records' size may be overestimated, so a lower bound keeps it from hiding

@@ -19,8 +19,8 @@ mod body;
 mod context;
 pub(super) mod corrupt_wal;
 mod cursor;
-mod rollback;
 mod routing;
+pub(crate) mod steps;
 
 use std::fs;
 use std::ops::RangeInclusive;

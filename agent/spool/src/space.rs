@@ -3,10 +3,10 @@
 //!
 //! | writer | checks |
 //! |---|---|
-//! | new metrics and dead letters | [`Spool::full_queues`] before they are read, [`Spool::preallocate_growth`] before the commit |
-//! | replay, move into a ring, salvage | [`Spool::make_space`] before each slice |
-//! | compaction, outage list, record trimming | [`Spool::try_reserve_space`] |
-//! | aggregation results | [`Spool::try_preallocate_bytes`], but not the limit |
+//! | new metrics and dead letters | [`crate::store::Store::full_queues`] before they are read, [`Space::preallocate_growth`] before the commit |
+//! | replay, move into a ring, salvage | [`reclaim::make_space`] before each slice |
+//! | compaction, outage list, record trimming | [`Space::try_reserve_space`] |
+//! | aggregation results | [`Space::try_preallocate_bytes`], but not the limit |
 //! | the rejected rest of a batch | [`budget::SpaceBudget::is_low`] |
 //! | delivery outcomes, drops and the loss list, retry, move to a link | nothing: they drain the spool, and the reserve is for them |
 //!
@@ -16,20 +16,52 @@
 pub(crate) mod budget;
 pub(crate) mod disk;
 pub(crate) mod limits;
-mod overflow;
+pub(crate) mod overflow;
 pub(crate) mod reclaim;
+pub(crate) mod shrink;
 
-use std::sync::Arc;
+use std::path::PathBuf;
 
-use forwarder::WallTime;
+use forwarder::LogThrottle;
 use rusqlite::Connection;
+use topology::model::OverflowPolicy;
 
-use self::budget::{FreeDiskSpaceLevel, SpoolWritePurpose};
+use self::budget::{FreeDiskSpaceLevel, SpaceBudget, SpoolWritePurpose};
 use self::limits::SpoolUsage;
-use crate::ids::LinkIndex;
+use crate::file::SpoolDirectory;
+use crate::file::reserve::DiskReserve;
 use crate::sqlite::{self, PAGE_BYTES};
 use crate::tables::tally::{self, TallyAccount};
-use crate::{Spool, SpoolError, SpoolQueueConfig};
+use crate::{Spool, SpoolConfig, SpoolLimits, disk_free_bytes};
+
+/// The files of the spool, and the space that they may use.
+pub(crate) struct Space {
+    pub(crate) file: SpoolDirectory,
+    pub(crate) budget: SpaceBudget,
+    reserve: DiskReserve,
+    settings: SpaceSettings,
+    /// Throttles warnings about another process reading the file.
+    pub(crate) reader_warnings: LogThrottle,
+}
+
+/// The part of the configuration that concerns the space.
+pub(crate) struct SpaceSettings {
+    dir: PathBuf,
+    max_size_bytes: Option<u64>,
+    when_full: OverflowPolicy,
+    has_links: bool,
+}
+
+impl SpaceSettings {
+    pub(crate) fn new(config: &SpoolConfig) -> Self {
+        Self {
+            dir: config.dir.clone(),
+            max_size_bytes: config.max_size_bytes,
+            when_full: config.when_full,
+            has_links: !config.links.is_empty(),
+        }
+    }
+}
 
 /// The response to a request for space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,93 +97,42 @@ pub(crate) fn read_file_usage(
 impl Spool {
     /// The configured or default `max_size`.
     pub fn limit_bytes(&self) -> u64 {
-        self.budget.limits.max_size_bytes
+        self.store.space.budget.limits.max_size_bytes
     }
+}
 
-    /// Measures disk usage. This costs a tenth of a small commit, so the spool measures only when it needs the result.
-    pub(crate) fn refresh_usage(&mut self) {
-        // If the usage cannot be read, the next transaction reports the error.
-        if let Ok(usage) = self.usage() {
-            self.budget.usage = usage;
-            self.budget.unmeasured_bytes = 0;
+impl Space {
+    pub(crate) fn new(
+        config: &SpoolConfig,
+        file: SpoolDirectory,
+        reserve: DiskReserve,
+        budget: SpaceBudget,
+    ) -> Self {
+        Self {
+            file,
+            budget,
+            reserve,
+            settings: SpaceSettings::new(config),
+            reader_warnings: LogThrottle::default(),
         }
-        self.disk.file.preallocate_wal_index();
     }
 
-    pub(crate) fn usage(&self) -> Result<SpoolUsage, rusqlite::Error> {
-        let usage = read_file_usage(
-            &self.db,
-            self.table_cache.seq_records.file_bytes(),
-            self.table_cache.compactor.dead_bytes_per_block(),
-        )?;
-        Ok(SpoolUsage { wal_bytes: self.disk.file.wal_bytes(), ..usage })
+    /// Applies a new `config`, and its result from [`Self::limits_for`].
+    pub(crate) fn reconfigure(&mut self, config: &SpoolConfig, limits: SpoolLimits) {
+        self.settings = SpaceSettings::new(config);
+        self.budget.limits = limits;
+        self.budget.reset_link_state();
+        self.reserve.set_target_bytes(limits.reserve_bytes);
     }
 
     /// Whether one slice may be written for `purpose`. If so, its disk space is preallocated.
-    pub(crate) fn try_reserve_space(&mut self, purpose: SpoolWritePurpose) -> bool {
+    pub(crate) fn try_reserve_space(&mut self, db: &Connection, purpose: SpoolWritePurpose) -> bool {
         let disk = if purpose == SpoolWritePurpose::Bookkeeping {
             FreeDiskSpaceLevel::Low
         } else {
-            self.preallocate_for_slice()
+            self.preallocate_for_slice(db)
         };
         self.budget.allows_write(purpose, disk)
-    }
-
-    /// Like [`Self::try_reserve_space`], but first compacts and evicts to make space for the slice.
-    pub(crate) fn make_space(
-        &mut self,
-        purpose: SpoolWritePurpose,
-        now: WallTime,
-    ) -> Result<SpaceGrant, SpoolError> {
-        self.refresh_usage();
-        let changes_before = self.db.total_changes();
-
-        for _ in 0..reclaim::reclaim_steps_after_commit(0) {
-            let has_reclaimed = self.run_space_reclaim_step(self.budget.limits.max_slice_bytes(), now)?;
-            if has_reclaimed {
-                continue;
-            }
-
-            if !self.try_reserve_space(purpose) {
-                return Ok(SpaceGrant::AfterDelivery);
-            }
-            // The steps may have deleted batches that the caller has selected.
-            if self.db.total_changes() != changes_before {
-                return Ok(SpaceGrant::Soon);
-            }
-            return Ok(SpaceGrant::Now);
-        }
-        Ok(SpaceGrant::Soon)
-    }
-
-    /// Whether a command may add to the backlog of `link`. Half of the link's own limit stays free for fresh metrics.
-    pub(crate) fn link_has_space_for_command(&self, link: LinkIndex) -> Result<bool, rusqlite::Error> {
-        // A link with end-to-end acknowledgements overflows at half of its limit, which a command must not cause.
-        if self.config.links[link].awaits_acks
-            && let Some(limit) = self.max_link_bytes(link)
-        {
-            return Ok(self.backlog_bytes(link)? <= limit / 4);
-        }
-
-        let Some(limit) = self.config.links[link].max_size_bytes else {
-            return Ok(true);
-        };
-        Ok(self.backlog_bytes(link)? <= limit / 2)
-    }
-
-    /// File space used by the backlog of `link`. Fails if the file is too small to contain that much, so that a corrupt
-    /// tally cannot make a limit drop healthy batches.
-    pub(crate) fn backlog_bytes(&self, link: LinkIndex) -> Result<u64, rusqlite::Error> {
-        let backlog = tally::link_total(&self.db, self.links[link].id, TallyAccount::Backlog)?;
-        let (pages, _) = sqlite::page_counts(&self.db)?;
-
-        let fits_in_file = u64::try_from(backlog.bytes).is_ok_and(|bytes| bytes <= pages * PAGE_BYTES);
-        if backlog.batches < 0 || !fits_in_file {
-            return Err(sqlite::corruption_error(
-                "the counters show a larger backlog than the file can hold",
-            ));
-        }
-        Ok(backlog.estimated_file_bytes())
     }
 
     /// Whether the spool has stopped accepting metrics, because of its limit or a full disk.
@@ -159,28 +140,19 @@ impl Spool {
         self.budget.is_full()
     }
 
-    /// Whether each queue is full, indexed by queue number. A queue is full if it is at its own limit or if
-    /// [`Self::is_full`] is true.
-    pub(crate) fn full_queues(&self) -> Arc<[bool]> {
-        let is_full = self.is_full();
-        let queues = self.config.queues.iter().enumerate();
-        queues
-            .map(|(queue_index, queue)| is_full || self.is_queue_at_limit(queue_index, queue))
-            .collect()
+    /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.
+    pub(crate) fn is_without_file(&self) -> bool {
+        self.file.is_placeholder()
     }
 
-    fn is_queue_at_limit(&self, queue_index: usize, queue: &SpoolQueueConfig) -> bool {
-        let Some(limit) = queue.reject_at_bytes else {
-            return false;
+    pub(crate) fn limits_for(&self, config: &SpoolConfig) -> SpoolLimits {
+        let max_size_bytes = match (self.settings.max_size_bytes, config.max_size_bytes) {
+            // A temporarily full disk must not lower the default limit, or `drop_oldest` would drop metrics to meet it.
+            (None, None) => Some(self.budget.limits.max_size_bytes),
+            (_, new_limit) => new_limit,
         };
-        let mut links = self
-            .config
-            .link_sets
-            .iter()
-            .filter(|set| set.queue == queue_index)
-            .flat_map(|set| &set.links);
 
-        // If the tallies cannot be read, the next transaction reports the error.
-        links.any(|&link| self.backlog_bytes(link).is_ok_and(|bytes| bytes >= limit))
+        let available_bytes = disk_free_bytes(&self.settings.dir).unwrap_or(0) + self.file.disk_bytes();
+        SpoolLimits::new(max_size_bytes, config.when_full, available_bytes, self.file.database_bytes())
     }
 }

@@ -6,25 +6,24 @@ use forwarder::{Epoch, WallTime};
 use rusqlite::{Connection, TransactionBehavior};
 use tokio::time::Instant;
 
+use crate::backlog::set_aside::SetAsideRetrySchedule;
+use crate::backlog::{LinkLeases, SpoolLink};
+use crate::compaction::Compactor;
 use crate::file::reserve::DiskReserve;
 use crate::file::{SpoolDirectory, batch_id_upper_bound};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::leases::LinkLeases;
-use crate::maintenance::aside::SetAsideRetrySchedule;
-use crate::maintenance::compaction::Compactor;
 use crate::salvage::SalvageJob;
+use crate::space::Space;
 use crate::space::budget::SpaceBudget;
 use crate::space::limits::SpoolLimits;
+use crate::store::{CachedTableState, Store};
 use crate::tables::bodies::BatchBodyReadersByLane;
 use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::link_rows::LinkRowAssignments;
 use crate::tables::names::QueueAndOriginTables;
 use crate::tables::seen::SeqRecordStore;
 use crate::tables::{batches, deliveries, migration, owner, runs, set_aside, tally};
-use crate::{
-    CachedTableState, Spool, SpoolConfig, SpoolDiskState, SpoolError, SpoolLink, SpoolLinkConfig,
-    SpoolOpenError, sqlite,
-};
+use crate::{Spool, SpoolConfig, SpoolError, SpoolLinkConfig, SpoolOpenError, sqlite};
 
 /// Generates an unguessable epoch from the system's random number generator.
 pub fn generate_epoch() -> Result<Epoch, std::io::Error> {
@@ -178,33 +177,30 @@ impl Spool {
             open_in_memory().map_err(|cause| SpoolOpenError::from_sqlite(&file.database_path(), cause))?;
 
         let is_disk_full = true;
-        Ok(Self::new(
-            config,
-            SpoolDiskState::new(file, reserve),
-            SpaceBudget::new(limits, is_disk_full),
-            database,
-        ))
-    }
-
-    /// Whether the file has not been created yet. Anything written in this state is discarded when it is created.
-    pub(crate) fn is_without_file(&self) -> bool {
-        self.disk.file.is_placeholder()
+        let space = Space::new(&config, file, reserve, SpaceBudget::new(limits, is_disk_full));
+        Ok(Self::new(Store::new(config, space, database)))
     }
 
     /// Creates the file if there is enough free space now.
     pub(crate) fn try_create_file(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        if self.disk_bytes_needed_to_resume() != Some(0) {
+        if self.store.space.disk_bytes_needed_to_resume() != Some(0) {
             return Ok(());
         }
 
-        let mut new_spool = match Self::open(self.config.clone(), now) {
+        let mut new_spool = match Self::open(self.store.config.clone(), now) {
             Ok(spool) => spool,
             Err(error) if error.is_disk_full() => return Ok(()),
             Err(error) => return Err(error.into()),
         };
 
         // Keep the current leases, because the sources hold references to them.
-        for (new_link, current_link) in new_spool.links.iter_mut().zip(&self.links) {
+        for (new_link, current_link) in new_spool
+            .store
+            .backlog
+            .links
+            .iter_mut()
+            .zip(&self.store.backlog.links)
+        {
             current_link
                 .leases
                 .rewind_for_requeued_rows(BatchRowId::FIRST, new_link.leases.last_committed());
@@ -212,7 +208,7 @@ impl Spool {
         }
 
         *self = new_spool;
-        self.log_disk_space_recovered();
+        self.store.space.log_disk_space_recovered();
         Ok(())
     }
 }

@@ -1,20 +1,24 @@
 //! The spool and its handle, on a real file.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use forwarder::{Clock, ClockOffset, ClockReading, Lane, LeaseOwner, Source, TimeRange};
 use futures_util::FutureExt;
 use line::{InputKind, LineSenderIdentity};
-use rusqlite::{ffi, params};
+use rusqlite::{Connection, ffi, params};
 use tokio::task::unconstrained;
 use topology::model::OverflowPolicy;
 
 use super::*;
-use crate::leases::lease_key;
+use crate::backlog::lease_key;
+use crate::salvage::steps::run_salvage_step;
+use crate::sqlite::PAGE_BYTES;
 use crate::tables::schema;
 
 mod aside;
@@ -132,7 +136,10 @@ fn append_in_one_commit(spool: &mut Spool, batches: impl IntoIterator<Item = Sea
 
 /// Ends the lease that starts at batch `first`, and commits its outcome.
 fn finish_lease(spool: &mut Spool, link: LinkIndex, first: BatchRowId, outcome: &DeliveryOutcome) {
-    let rows = spool.links[link].leases.end_lease(lease_key(first)).unwrap();
+    let rows = spool.store.backlog.links[link]
+        .leases
+        .end_lease(lease_key(first))
+        .unwrap();
     spool
         .transact(|transaction| transaction.apply_outcome(link, rows, outcome))
         .unwrap();
@@ -145,14 +152,20 @@ fn replace_and_salvage(spool: &mut Spool) {
 }
 
 fn finish_salvage(spool: &mut Spool) {
-    while spool.run_salvage_step(WallTime(0)).unwrap() {}
-    assert!(spool.table_cache.salvages.is_empty());
+    while run_salvage_step(&mut spool.store, WallTime(0)).unwrap() {}
+    assert!(spool.store.table_cache.salvages.is_empty());
 }
 
 fn begin_salvage(spool: &mut Spool) {
-    let now_ms = spool.disk.replaced_at.map_or(0, |replaced_at| replaced_at.0 + 60_000);
+    let now_ms = spool
+        .recovery
+        .replaced_at
+        .map_or(0, |replaced_at| replaced_at.0 + 60_000);
     let error = rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CORRUPT), None);
-    spool.replace_corrupt_file(WallTime(now_ms), error).unwrap();
+    spool
+        .recovery
+        .replace_corrupt_file(&mut spool.store, WallTime(now_ms), error)
+        .unwrap();
 }
 
 /// SQLite's locks keep other programs from removing the WAL. A process that closes a file loses all its locks on it.
@@ -307,7 +320,7 @@ fn a_drained_file_shrinks() {
         &mut spool,
         (0..4000).map(|number| raw_batch(&faults::incompressible_lines(number)).seal(0)),
     );
-    let pages_before = sqlite::page_counts(&spool.db).unwrap().0;
+    let pages_before = sqlite::page_counts(&spool.store.db).unwrap().0;
     assert!(pages_before > sqlite::RETAINED_FREE_PAGES);
 
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
@@ -319,12 +332,12 @@ fn a_drained_file_shrinks() {
         spool.tick(clock_at(0), || false).unwrap();
     }
 
-    let (pages, free_pages) = sqlite::page_counts(&spool.db).unwrap();
+    let (pages, free_pages) = sqlite::page_counts(&spool.store.db).unwrap();
     assert!(
         pages - free_pages < 100 && pages < pages_before / 10,
         "{free_pages} of {pages} pages are free, of {pages_before} before"
     );
-    assert!(spool.disk.file.database_bytes() < pages_before * PAGE_BYTES / 10);
+    assert!(spool.store.space.file.database_bytes() < pages_before * PAGE_BYTES / 10);
 
     drop(spool);
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
@@ -338,11 +351,12 @@ fn a_large_file_shrinks_in_slices_between_other_work() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     spool
+        .store
         .db
         .execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", [])
         .unwrap();
-    spool.db.execute("DELETE FROM body", []).unwrap();
-    let page_count = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0;
+    spool.store.db.execute("DELETE FROM body", []).unwrap();
+    let page_count = |spool: &Spool| sqlite::page_counts(&spool.store.db).unwrap().0;
     let pages_before = page_count(&spool);
 
     spool.tick(clock_at(0), || true).unwrap();
@@ -364,18 +378,19 @@ fn the_file_of_a_busy_spool_shrinks_too() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     spool
+        .store
         .db
         .execute("INSERT INTO body VALUES (1, zeroblob(66 * 1024 * 1024))", [])
         .unwrap();
-    spool.db.execute("DELETE FROM body", []).unwrap();
+    spool.store.db.execute("DELETE FROM body", []).unwrap();
 
-    let mut pages = sqlite::page_counts(&spool.db).unwrap().0;
-    while pages > maintenance::MAX_VACUUM_FILE_PAGES {
+    let mut pages = sqlite::page_counts(&spool.store.db).unwrap().0;
+    while pages > space::shrink::MAX_VACUUM_FILE_PAGES {
         let sealed = raw_batch(&faults::incompressible_lines(1)).seal(0);
         spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         spool.tick(clock_at(0), || true).unwrap();
 
-        let remaining_pages = sqlite::page_counts(&spool.db).unwrap().0;
+        let remaining_pages = sqlite::page_counts(&spool.store.db).unwrap().0;
         assert!(remaining_pages < pages, "{remaining_pages} of {pages}");
         pages = remaining_pages;
     }

@@ -18,12 +18,16 @@ use std::sync::Arc;
 use forwarder::source::subscription::ReceivedMessageInfo;
 use forwarder::wire::SendSeq;
 use forwarder::{Batch, BatchOrigin, BatchPart, DatabaseTag, Epoch, Lane, TimeRange, WallTime};
+use ring::PendingShardLines;
 use rusqlite::Connection;
+use seq_records::PendingSeqRecords;
 
+use crate::backlog::SpoolLink;
+use crate::backlog::recent::RecentBatch;
 use crate::ids::BatchDeliveryState::{self, Held, Queued};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::leases::recent::RecentBatch;
 use crate::sqlite::PAGE_BYTES;
+use crate::store::CachedTableState;
 use crate::tables::batches::{self, BatchIdentity};
 use crate::tables::dead_letters::DeadLetterStore;
 use crate::tables::deliveries::{self, DeliverySeqAndTotals};
@@ -35,11 +39,9 @@ use crate::tables::segments;
 use crate::tables::tally::{TallyAccount, TallyChanges};
 use crate::unacked::UnackedBatchChanges;
 use crate::{
-    BatchTotals, CachedTableState, DeliveryOutcome, DropReason, GlobalBatchId, PeerBatch, PeerBatchStorage,
-    SealedBatch, SpoolConfig, SpoolLink,
+    BatchTotals, DeliveryOutcome, DropReason, GlobalBatchId, PeerBatch, PeerBatchStorage, SealedBatch,
+    SpoolConfig,
 };
-use ring::PendingShardLines;
-use seq_records::PendingSeqRecords;
 
 pub use buckets::BucketUpdate;
 pub(super) use replay::ReplaySeqAllocator;

@@ -24,11 +24,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::ledger::{AckWaitOutcome, EndToEndAckDecision, LinkCondition, ReaderAckReport, UnackedLedger};
+use crate::backlog::SpoolLink;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
-use crate::replay::late_data::Delay;
+use crate::replay::late_data::{Delay, request_correction};
+use crate::store::Store;
 use crate::tables::unacknowledged::{self, UnacknowledgedBatch};
 use crate::tables::{evicted, links, losses, runs};
-use crate::{DeletedUnackedMetrics, Spool, SpoolError, SpoolLink};
+use crate::{DeletedUnackedMetrics, Spool, SpoolError};
 
 /// The minimum interval between log lines about resends and evictions.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -201,8 +203,8 @@ impl EndToEndAckTracker {
 impl Spool {
     /// Evaluates the acknowledgements that have arrived. Call this about once per second.
     pub(crate) fn evaluate_reader_acks(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let tracker = &mut self.in_memory.ack_tracker;
-        let receives_acks = self.config.links.iter().any(|link| link.awaits_acks);
+        let tracker = &mut self.store.acks;
+        let receives_acks = self.store.config.links.iter().any(|link| link.awaits_acks);
         let is_in_removal_grace_period = receives_acks
             && tracker
                 .removed_link_wait_started_at
@@ -213,10 +215,10 @@ impl Spool {
         tracker.are_decisions_overdue = !tracker.pending_decisions.is_empty();
 
         for (&id, ledger) in &mut tracker.ledgers {
-            let index = SpoolLink::index_of(&self.links, id);
+            let index = SpoolLink::index_of(&self.store.backlog.links, id);
             let decisions = match index {
-                Some(index) if self.config.links[index].awaits_acks => {
-                    apply_ack_report_to_link(ledger, &report, &self.links[index])
+                Some(index) if self.store.config.links[index].awaits_acks => {
+                    apply_ack_report_to_link(ledger, &report, &self.store.backlog.links[index])
                 }
                 // The link was removed, or no longer uses end-to-end acknowledgements.
                 _ => {
@@ -235,103 +237,103 @@ impl Spool {
                 .extend(decisions.into_iter().map(|decision| (id, decision)));
         }
 
-        for link in LinkIndex::all(self.links.len()) {
-            if let Some(ledger) = self.in_memory.ack_tracker.ledgers.get(&self.links[link].id) {
-                self.request_correction(link, ledger.late_batches(Instant::now()), Delay::SlowReader)?;
+        for link in LinkIndex::all(self.store.backlog.links.len()) {
+            if let Some(ledger) = self.store.acks.ledgers.get(&self.store.backlog.links[link].id) {
+                let late_batches = ledger.late_batches(Instant::now());
+                request_correction(&mut self.store, link, late_batches, Delay::SlowReader)?;
             }
         }
 
-        self.log_resends_and_evictions()?;
+        log_resends_and_evictions(&mut self.store)?;
         self.publish_overflow_state(now)
-    }
-
-    /// Migrates the held batches that 0.7.0 has left with their send sequence numbers. The watermarks of their link then
-    /// list those messages for the readers to verify.
-    pub(crate) fn migrate_provisional_batches(&mut self) -> Result<(), SpoolError> {
-        let messages = unacknowledged::find_provisional_messages(&self.db)?;
-        if messages.is_empty() {
-            return Ok(());
-        }
-        self.transact(|transaction| transaction.hand_over_to_readers(&messages))
-    }
-
-    fn log_resends_and_evictions(&mut self) -> Result<(), SpoolError> {
-        let EndToEndAckTracker { unlogged_lines, logged_at, .. } = &mut self.in_memory.ack_tracker;
-        if unlogged_lines.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
-            return Ok(());
-        }
-        *logged_at = Some(Instant::now());
-
-        for (id, link) in links::link_names(&self.db)? {
-            let UnloggedResendsAndEvictions { resent, evicted } =
-                unlogged_lines.remove(&id).unwrap_or_default();
-            if resent > 0 {
-                tracing::warn!(link, metrics = resent, "resending metrics that no consumer has acknowledged");
-            }
-            if evicted > 0 {
-                tracing::warn!(
-                    link,
-                    metrics = evicted,
-                    "evicted unacknowledged metrics to free space, so the broker has the only copy; check the \
-                     consumers and the database, or raise `max_size`"
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Does one step of the tracker's background work. Returns whether it did anything.
-    pub(crate) fn run_ack_tracker_step(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        let tracker = &self.in_memory.ack_tracker;
-        if tracker.pending_decisions.is_empty() {
-            return self.load_next_ledger_slice();
-        }
-        if !tracker.are_decisions_overdue {
-            return Ok(false);
-        }
-
-        self.commit_overdue_ack_decisions(now)?;
-        Ok(true)
-    }
-
-    /// Writes the next pending decisions in a transaction of their own.
-    fn commit_overdue_ack_decisions(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        let decisions = self.in_memory.ack_tracker.peek_pending_decisions();
-
-        // Clear the flag during the transaction, so that an error delays the retry until the next tick sets it
-        // again. After a success, restore it, because more decisions may be waiting than fit into one transaction.
-        self.in_memory.ack_tracker.are_decisions_overdue = false;
-        self.transact(|transaction| transaction.apply_ack_decisions(&decisions, now))?;
-        self.in_memory.ack_tracker.are_decisions_overdue = true;
-        Ok(())
-    }
-
-    /// Reads more batches into the first ledger that needs them. Returns false if none does.
-    fn load_next_ledger_slice(&mut self) -> Result<bool, SpoolError> {
-        for (&link, ledger) in &mut self.in_memory.ack_tracker.ledgers {
-            let Some(first_id) = ledger.next_batch_to_load() else {
-                continue;
-            };
-            let batches = read_unacked_batches(&self.db, link, first_id, BATCHES_PER_LOAD)?;
-
-            // Only a full slice can be followed by more batches.
-            let resume_id = batches.get(BATCHES_PER_LOAD - 1).map(|batch| batch.id);
-            ledger.load(&batches, resume_id);
-            return Ok(true);
-        }
-
-        Ok(false)
     }
 
     /// The evicted metrics whose acknowledgement is no longer expected, newest first.
     pub fn unverified_metrics(&self) -> Result<Vec<DeletedUnackedMetrics>, SpoolError> {
-        Ok(losses::read_unverified(&self.db)?)
+        Ok(losses::read_unverified(&self.store.db)?)
     }
 
     /// The evicted metrics that are still waiting for their acknowledgement, with one entry per link.
     pub fn evicted_metrics(&self) -> Result<Vec<DeletedUnackedMetrics>, SpoolError> {
-        Ok(evicted::evicted_metrics_per_link(&self.db)?)
+        Ok(evicted::evicted_metrics_per_link(&self.store.db)?)
     }
+}
+
+/// Migrates the held batches that 0.7.0 has left with their send sequence numbers. The watermarks of their link then
+/// list those messages for the readers to verify.
+pub(crate) fn migrate_provisional_batches(store: &mut Store) -> Result<(), SpoolError> {
+    let messages = unacknowledged::find_provisional_messages(&store.db)?;
+    if messages.is_empty() {
+        return Ok(());
+    }
+    store.transact(|transaction| transaction.hand_over_to_readers(&messages))
+}
+
+fn log_resends_and_evictions(store: &mut Store) -> Result<(), SpoolError> {
+    let EndToEndAckTracker { unlogged_lines, logged_at, .. } = &mut store.acks;
+    if unlogged_lines.is_empty() || logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
+        return Ok(());
+    }
+    *logged_at = Some(Instant::now());
+
+    for (id, link) in links::link_names(&store.db)? {
+        let UnloggedResendsAndEvictions { resent, evicted } = unlogged_lines.remove(&id).unwrap_or_default();
+        if resent > 0 {
+            tracing::warn!(link, metrics = resent, "resending metrics that no consumer has acknowledged");
+        }
+        if evicted > 0 {
+            tracing::warn!(
+                link,
+                metrics = evicted,
+                "evicted unacknowledged metrics to free space, so the broker has the only copy; check the \
+                     consumers and the database, or raise `max_size`"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Does one step of the tracker's background work. Returns whether it did anything.
+pub(crate) fn run_ack_tracker_step(store: &mut Store, now: WallTime) -> Result<bool, SpoolError> {
+    let tracker = &store.acks;
+    if tracker.pending_decisions.is_empty() {
+        return load_next_ledger_slice(store);
+    }
+    if !tracker.are_decisions_overdue {
+        return Ok(false);
+    }
+
+    commit_overdue_ack_decisions(store, now)?;
+    Ok(true)
+}
+
+/// Writes the next pending decisions in a transaction of their own.
+fn commit_overdue_ack_decisions(store: &mut Store, now: WallTime) -> Result<(), SpoolError> {
+    let decisions = store.acks.peek_pending_decisions();
+
+    // Clear the flag during the transaction, so that an error delays the retry until the next tick sets it
+    // again. After a success, restore it, because more decisions may be waiting than fit into one transaction.
+    store.acks.are_decisions_overdue = false;
+    store.transact(|transaction| transaction.apply_ack_decisions(&decisions, now))?;
+    store.acks.are_decisions_overdue = true;
+    Ok(())
+}
+
+/// Reads more batches into the first ledger that needs them. Returns false if none does.
+fn load_next_ledger_slice(store: &mut Store) -> Result<bool, SpoolError> {
+    for (&link, ledger) in &mut store.acks.ledgers {
+        let Some(first_id) = ledger.next_batch_to_load() else {
+            continue;
+        };
+        let batches = read_unacked_batches(&store.db, link, first_id, BATCHES_PER_LOAD)?;
+
+        // Only a full slice can be followed by more batches.
+        let resume_id = batches.get(BATCHES_PER_LOAD - 1).map(|batch| batch.id);
+        ledger.load(&batches, resume_id);
+        return Ok(true);
+    }
+
+    Ok(false)
 }
 
 /// Applies `report` to the `ledger` of a running `link`, and publishes which of its messages remain unacknowledged.

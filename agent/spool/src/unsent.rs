@@ -141,8 +141,8 @@ impl Spool {
     /// Starts scanning the unsent batches of `backlog`. Orphaned batches are included, because a command may move them
     /// into it. `None` if there is no such backlog or a salvage or merge is in progress.
     pub fn begin_backlog_scan(&self, backlog: &str) -> Result<Option<BacklogScan>, SpoolError> {
-        let links = links::read_all(&self.db)?;
-        if !self.table_cache.salvages.is_empty() || !self.in_memory.merges.is_empty() {
+        let links = links::read_all(&self.store.db)?;
+        if !self.store.table_cache.salvages.is_empty() || !self.merges.is_empty() {
             return Ok(None);
         }
         let Some(owner) = links.iter().find(|link| link.name == backlog) else {
@@ -154,12 +154,12 @@ impl Spool {
 
         let mut scan = BacklogScan::default();
         scan.orphaned_links.extend(orphans.clone().map(|link| link.id));
-        if let Some(link) = self.links.iter().find(|link| link.id == owner.id) {
+        if let Some(link) = self.store.backlog.links.iter().find(|link| link.id == owner.id) {
             scan.rows_in_backoff = link.leases.rows_in_backoff();
             scan.rows_in_backoff.sort_by_key(|rows| *rows.start());
         }
 
-        if let Some(time) = self.in_memory.replays.unsettled_since(owner.id) {
+        if let Some(time) = self.store.replays.unsettled_since(owner.id) {
             let requested_at = TimeRange::from_instant(time);
             scan.accept_times.extend_origin_period(None, requested_at);
             scan.sendable_accept_times.extend_origin_period(None, requested_at);
@@ -169,7 +169,7 @@ impl Spool {
         }
 
         for link in std::iter::once(owner).chain(orphans) {
-            let accounts = LinkTallyTotals::read(&self.db, link.id)?;
+            let accounts = LinkTallyTotals::read(&self.store.db, link.id)?;
             let accepted = accounts.get(TallyAccount::Accepted);
             let mut ended = accepted;
             for account in [
@@ -190,8 +190,8 @@ impl Spool {
 
     /// Reads the next slice. `None` if the file turns out to be corrupt.
     pub fn continue_backlog_scan(&self, mut scan: BacklogScan) -> Result<Option<BacklogScan>, SpoolError> {
-        scan.read_next_accept_times(&self.db)?;
-        if self.table_cache.salvages.is_empty() {
+        scan.read_next_accept_times(&self.store.db)?;
+        if self.store.table_cache.salvages.is_empty() {
             Ok(Some(scan))
         } else {
             Ok(None)
@@ -208,7 +208,7 @@ impl Spool {
         let mut runs = Vec::new();
         for queue in queues {
             let record = SeqSetName::SentTo(queue).to_string();
-            for run in self.table_cache.seq_records.run_epochs(&record) {
+            for run in self.store.table_cache.seq_records.run_epochs(&record) {
                 runs.push((record.clone(), run));
             }
         }
@@ -216,15 +216,15 @@ impl Spool {
         let mut send_seqs = SeqRangeSet::default();
         let mut remaining_ranges = MAX_WATERMARK_RANGES;
         for (record, run) in runs.into_iter().take(MAX_WATERMARK_RUNS) {
-            let ranges = seen::read_seq_ranges(&self.db, &record, run, 0, usize::MAX)?;
+            let ranges = seen::read_seq_ranges(&self.store.db, &record, run, 0, usize::MAX)?;
             let latest_seqs =
                 SeqRangeSet::from_ranges(run, ranges).highest_ranges_per_epoch(remaining_ranges);
             remaining_ranges -= latest_seqs.range_count();
             send_seqs = send_seqs.union(&latest_seqs);
         }
 
-        let delivered_lines = match links::find_id_by_name(&self.db, backlog)? {
-            Some(link) => tally::link_total(&self.db, link, TallyAccount::Delivered)?
+        let delivered_lines = match links::find_id_by_name(&self.store.db, backlog)? {
+            Some(link) => tally::link_total(&self.store.db, link, TallyAccount::Delivered)?
                 .lines
                 .unsigned_abs(),
             None => 0,
@@ -236,16 +236,18 @@ impl Spool {
     /// that lists them.
     pub fn forget_send_seqs(&mut self, queue: &str) -> Result<(), SpoolError> {
         let record = SeqSetName::SentTo(queue).to_string();
-        if self.table_cache.seq_records.run_epochs(&record).is_empty() {
+        if self.store.table_cache.seq_records.run_epochs(&record).is_empty() {
             return Ok(());
         }
-        self.transact(|transaction| transaction.forget_confirmed_send_seqs(queue))
+        self.store
+            .transact(|transaction| transaction.forget_confirmed_send_seqs(queue))
     }
 
     /// The latest runs of `sender` from which messages have been processed here.
     pub fn processed_runs(&self, sender: &str) -> Vec<Epoch> {
         let record = SeqSetName::ProcessedFrom(sender).to_string();
-        self.table_cache
+        self.store
+            .table_cache
             .seq_records
             .run_epochs(&record)
             .into_iter()
@@ -265,7 +267,7 @@ impl Spool {
         let mut processed_seqs = SeqRangeSet::default();
         for (run, first_seq) in send_seqs.lowest_per_epoch() {
             let Some(run) = Epoch::parse(run) else { continue };
-            let ranges = seen::read_seq_ranges(&self.db, &record, run, first_seq, max_ranges)?;
+            let ranges = seen::read_seq_ranges(&self.store.db, &record, run, first_seq, max_ranges)?;
             processed_seqs = processed_seqs.union(&SeqRangeSet::from_ranges(run, ranges));
         }
         Ok(processed_seqs)

@@ -4,15 +4,16 @@ use forwarder::WallTime;
 use rusqlite::Connection;
 
 use super::{SpoolChangeAction, SpoolChangeProgress};
+use crate::SpoolError;
 use crate::ids::BatchDeliveryState::{Queued, Unacknowledged};
 use crate::ids::BatchRowId;
 use crate::replay::queue::ReplayQueue;
 use crate::replay::request::{QueuedReplay, ReplaySelection};
+use crate::store::Store;
 use crate::tables::bodies::BatchBodyReader;
 use crate::tables::deliveries::{self, DeliveryToChange};
 use crate::tables::names::QueueAndOriginTables;
 use crate::tables::{held, links};
-use crate::{Spool, SpoolError};
 
 impl SpoolChangeProgress {
     /// Sets the number of lines that match the replay's pattern for each of the `deliveries`.
@@ -60,48 +61,46 @@ impl SpoolChangeProgress {
     }
 }
 
-impl Spool {
-    /// Queues the replay of a link whose selected lines `progress` has counted.
-    pub(super) fn queue_replay(
-        &mut self,
-        progress: &mut SpoolChangeProgress,
-        link_name: &str,
-        selection: ReplaySelection,
-        now: WallTime,
-    ) -> Result<(), SpoolError> {
-        let Some(link) = links::find_id_by_name(&self.db, link_name)? else {
-            return Ok(());
-        };
-        let summary = progress.affected.iter().find(|summary| summary.link == link_name);
-        let lines = summary.map_or(0, |summary| summary.lines);
+/// Queues the replay of a link whose selected lines `progress` has counted.
+pub(crate) fn queue_replay(
+    store: &mut Store,
+    progress: &mut SpoolChangeProgress,
+    link_name: &str,
+    selection: ReplaySelection,
+    now: WallTime,
+) -> Result<(), SpoolError> {
+    let Some(link) = links::find_id_by_name(&store.db, link_name)? else {
+        return Ok(());
+    };
+    let summary = progress.affected.iter().find(|summary| summary.link == link_name);
+    let lines = summary.map_or(0, |summary| summary.lines);
 
-        // A loss can also affect batches whose receipts have yet to arrive.
-        if lines == 0 && selection.lost_ms.is_none() {
-            return Ok(());
-        }
-
-        let mut first_batch = held::first_held_confirmed_since(&self.db, link, selection.start())?
-            .unwrap_or(self.table_cache.next_id);
-        for state in [Queued, Unacknowledged] {
-            if let Some(batch) =
-                deliveries::first_batch_in_state(&self.db, link, state, &(BatchRowId::MIN..=first_batch))?
-            {
-                first_batch = batch;
-            }
-        }
-
-        let request = QueuedReplay {
-            selection,
-            number: 0,
-            requested_ms: now,
-            first_batch,
-            last_batch: progress.last_batch,
-            last_timestamp: held::latest_timestamp(&self.db, first_batch)?,
-            lines,
-        };
-        if let Err(error) = self.in_memory.replays.push(link, request) {
-            progress.replay_error = Some(error.to_string());
-        }
-        Ok(())
+    // A loss can also affect batches whose receipts have yet to arrive.
+    if lines == 0 && selection.lost_ms.is_none() {
+        return Ok(());
     }
+
+    let mut first_batch = held::first_held_confirmed_since(&store.db, link, selection.start())?
+        .unwrap_or(store.table_cache.next_id);
+    for state in [Queued, Unacknowledged] {
+        if let Some(batch) =
+            deliveries::first_batch_in_state(&store.db, link, state, &(BatchRowId::MIN..=first_batch))?
+        {
+            first_batch = batch;
+        }
+    }
+
+    let request = QueuedReplay {
+        selection,
+        number: 0,
+        requested_ms: now,
+        first_batch,
+        last_batch: progress.last_batch,
+        last_timestamp: held::latest_timestamp(&store.db, first_batch)?,
+        lines,
+    };
+    if let Err(error) = store.replays.push(link, request) {
+        progress.replay_error = Some(error.to_string());
+    }
+    Ok(())
 }

@@ -8,9 +8,11 @@ use super::SpoolChangeError;
 use crate::ids::LinkIndex;
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
+use crate::space::reclaim::make_space;
+use crate::store::Store;
 use crate::tables::deliveries::DeliveryToChange;
 use crate::transaction::ReplaySeqAllocator;
-use crate::{Spool, SpoolError, SpoolLinkConfig};
+use crate::{SpoolError, SpoolLinkConfig};
 
 /// The progress of a move into a ring.
 #[derive(Debug, Clone)]
@@ -46,45 +48,43 @@ impl BacklogToRingMove {
     }
 }
 
-impl Spool {
-    /// Distributes the lines of `deliveries` to the shards in one transaction, if the budget grants the space.
-    pub(super) fn move_into_ring(
-        &mut self,
-        ring: &mut BacklogToRingMove,
-        deliveries: &[DeliveryToChange],
-        now: WallTime,
-    ) -> Result<SpaceGrant, SpoolError> {
-        let Some(&DeliveryToChange { link, state, .. }) = deliveries.first() else {
-            return Ok(SpaceGrant::Now);
-        };
+/// Distributes the lines of `deliveries` to the shards in one transaction, if the budget grants the space.
+pub(crate) fn move_into_ring(
+    store: &mut Store,
+    ring: &mut BacklogToRingMove,
+    deliveries: &[DeliveryToChange],
+    now: WallTime,
+) -> Result<SpaceGrant, SpoolError> {
+    let Some(&DeliveryToChange { link, state, .. }) = deliveries.first() else {
+        return Ok(SpaceGrant::Now);
+    };
 
-        for &shard in &ring.shards {
-            if !self.link_has_space_for_command(shard)? {
-                return Ok(SpaceGrant::AfterDelivery);
-            }
+    for &shard in &ring.shards {
+        if !store.link_has_space_for_command(shard)? {
+            return Ok(SpaceGrant::AfterDelivery);
         }
-
-        let is_drained = !ring
-            .shards
-            .iter()
-            .any(|&shard| self.links[shard].leases.has_backlog());
-        let grant = self.make_space(SpoolWritePurpose::Transfer { is_drained }, now)?;
-        if grant != SpaceGrant::Now {
-            return Ok(grant);
-        }
-
-        let batches: Vec<_> = deliveries
-            .iter()
-            .map(|delivery| (delivery.batch, delivery.accepted_at))
-            .collect();
-        // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
-        let mut sequence = ring.sequence;
-        self.transact(|transaction| {
-            transaction.move_into_ring(link, state, &batches, &ring.shards, &mut sequence, now)
-        })?;
-
-        ring.sequence = sequence;
-        self.budget.is_headroom_lent = true;
-        Ok(SpaceGrant::Now)
     }
+
+    let is_drained = !ring
+        .shards
+        .iter()
+        .any(|&shard| store.backlog.links[shard].leases.has_backlog());
+    let grant = make_space(store, SpoolWritePurpose::Transfer { is_drained }, now)?;
+    if grant != SpaceGrant::Now {
+        return Ok(grant);
+    }
+
+    let batches: Vec<_> = deliveries
+        .iter()
+        .map(|delivery| (delivery.batch, delivery.accepted_at))
+        .collect();
+    // Work on a copy, so that a failed transaction leaves no gap in the sequence numbers.
+    let mut sequence = ring.sequence;
+    store.transact(|transaction| {
+        transaction.move_into_ring(link, state, &batches, &ring.shards, &mut sequence, now)
+    })?;
+
+    ring.sequence = sequence;
+    store.space.budget.is_headroom_lent = true;
+    Ok(SpaceGrant::Now)
 }

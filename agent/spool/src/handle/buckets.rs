@@ -4,6 +4,7 @@ use forwarder::WallTime;
 
 use super::{ReadConsistency, SpoolHandle};
 use crate::buckets::{BucketFragment, StoredFragment};
+use crate::store::Store;
 use crate::tables::fragments::{self, FragmentListing};
 use crate::{BucketUpdate, Spool, SpoolClosedError, SpoolError, SpoolReadError};
 
@@ -14,7 +15,7 @@ impl SpoolHandle {
         consistency: ReadConsistency,
         now: WallTime,
     ) -> Result<Vec<StoredFragment>, SpoolReadError> {
-        self.read_with_consistency(consistency, move |spool| spool.list_and_audit_fragments(now))
+        self.read_with_consistency(consistency, move |spool| list_and_audit_fragments(&mut spool.store, now))
             .await
     }
 
@@ -26,7 +27,7 @@ impl SpoolHandle {
         let read_all = move |spool: &mut Spool| {
             stored
                 .iter()
-                .map(|fragment| Ok(fragments::read(&spool.db, fragment)?))
+                .map(|fragment| Ok(fragments::read(&spool.store.db, fragment)?))
                 .collect()
         };
         self.read_with_consistency(ReadConsistency::Recent, read_all).await
@@ -37,7 +38,7 @@ impl SpoolHandle {
     ///
     /// The spool's limit does not apply, because the open buckets may be what fills the spool.
     pub async fn update_bucket(&self, update: BucketUpdate, now: WallTime) -> Result<bool, SpoolClosedError> {
-        let apply_update = move |spool: &mut Spool| spool.update_bucket(&update, now);
+        let apply_update = move |spool: &mut Spool| update_bucket(&mut spool.store, &update, now);
         let is_applied = self
             .try_run_with_consistency(ReadConsistency::Recent, apply_update)
             .await?;
@@ -48,47 +49,52 @@ impl SpoolHandle {
 impl Spool {
     /// The stored size of the open buckets.
     pub fn open_bucket_bytes(&self) -> Result<u64, SpoolError> {
-        Ok(fragments::count_stored_bytes(&self.db)?)
+        Ok(fragments::count_stored_bytes(&self.store.db)?)
     }
+}
 
-    fn list_and_audit_fragments(&mut self, now: WallTime) -> Result<Vec<StoredFragment>, SpoolError> {
-        let FragmentListing { fragments, corrupt_ids } = fragments::list(&self.db)?;
-        let stored_points: i64 = fragments.iter().map(|fragment| fragment.points).sum();
-        let expected_points = fragments::count_open_points(&self.db)?;
+fn list_and_audit_fragments(store: &mut Store, now: WallTime) -> Result<Vec<StoredFragment>, SpoolError> {
+    let FragmentListing { fragments, corrupt_ids } = fragments::list(&store.db)?;
+    let stored_points: i64 = fragments.iter().map(|fragment| fragment.points).sum();
+    let expected_points = fragments::count_open_points(&store.db)?;
 
-        let missing_points = expected_points.saturating_sub(stored_points);
-        if (missing_points != 0 || !corrupt_ids.is_empty()) && !self.is_disk_full() {
-            match self
-                .transact(|transaction| transaction.write_off_fragments(&corrupt_ids, missing_points, now))
-            {
-                // A later listing tries again.
-                Err(SpoolError::Full(_)) => self.enter_disk_full_mode(),
-                result => result?,
-            }
+    let missing_points = expected_points.saturating_sub(stored_points);
+    if (missing_points != 0 || !corrupt_ids.is_empty()) && !store.space.is_disk_full() {
+        match store.transact(|transaction| transaction.write_off_fragments(&corrupt_ids, missing_points, now))
+        {
+            // A later listing tries again.
+            Err(SpoolError::Full(_)) => store.space.enter_disk_full_mode(&store.db),
+            result => result?,
         }
-        Ok(fragments)
     }
+    Ok(fragments)
+}
 
-    fn update_bucket(&mut self, update: &BucketUpdate, now: WallTime) -> Result<bool, SpoolError> {
-        // A salvage may have replaced the file since the caller read it.
-        for fragment in &update.replaced {
-            if !fragments::exists(&self.db, fragment)? {
-                return Ok(false);
-            }
-        }
-        if !self.try_preallocate_bytes(update.written_bytes()) {
+fn update_bucket(store: &mut Store, update: &BucketUpdate, now: WallTime) -> Result<bool, SpoolError> {
+    // A salvage may have replaced the file since the caller read it.
+    for fragment in &update.replaced {
+        if !fragments::exists(&store.db, fragment)? {
             return Ok(false);
         }
-
-        self.transact(|transaction| transaction.update_bucket(update, now))?;
-        for batch in &update.results {
-            self.maintenance.accepted_lines += i64::from(batch.original_lines);
-        }
-
-        // A large update grows the WAL, which would look as if a reader were blocking the spool.
-        if self.budget.limits.is_wal_oversized(self.disk.file.wal_bytes()) && !self.is_disk_full() {
-            self.truncate_wal()?;
-        }
-        Ok(true)
     }
+    if !store.space.try_preallocate_bytes(&store.db, update.written_bytes()) {
+        return Ok(false);
+    }
+
+    store.transact(|transaction| transaction.update_bucket(update, now))?;
+    for batch in &update.results {
+        store.accepted_lines += i64::from(batch.original_lines);
+    }
+
+    // A large update grows the WAL, which would look as if a reader were blocking the spool.
+    if store
+        .space
+        .budget
+        .limits
+        .is_wal_oversized(store.space.file.wal_bytes())
+        && !store.space.is_disk_full()
+    {
+        store.truncate_wal()?;
+    }
+    Ok(true)
 }

@@ -27,7 +27,7 @@ impl SpoolHandle {
 
         let start = self.run_job_with_recovery(|spool| {
             let progress = spool.begin_change(change);
-            Ok((progress, spool.table_cache.epoch))
+            Ok((progress, spool.store.table_cache.epoch))
         });
         let (progress, epoch) = start.await?.ok_or(SpoolChangeError::Failed)?;
         let mut progress = progress?;
@@ -61,7 +61,7 @@ impl SpoolHandle {
     ) -> Result<Option<ChangeSliceOutcome>, SpoolChangeError> {
         let attempt = self.run_job_with_recovery(move |spool| {
             // After a reload, the names in the command may belong to other backlogs.
-            if spool.table_cache.epoch != epoch {
+            if spool.store.table_cache.epoch != epoch {
                 return Ok(Err(SpoolChangeError::Reloaded));
             }
 

@@ -26,9 +26,9 @@ pub enum SpoolFullCause {
 
 impl SpoolFullCause {
     fn from_spool(spool: &Spool) -> Self {
-        if spool.is_disk_full() {
+        if spool.store.space.is_disk_full() {
             Self::Disk
-        } else if spool.is_full() && spool.budget.is_wal_oversized() {
+        } else if spool.store.space.is_full() && spool.store.space.budget.is_wal_oversized() {
             Self::Reader
         } else {
             Self::Limit
@@ -49,10 +49,16 @@ pub struct FullQueues {
 
 impl FullQueues {
     pub(super) fn from_spool(spool: &Spool) -> Self {
-        let names = spool.config.queues.iter().map(|queue| queue.name.clone()).collect();
+        let names = spool
+            .store
+            .config
+            .queues
+            .iter()
+            .map(|queue| queue.name.clone())
+            .collect();
         Self {
             names,
-            is_full: spool.full_queues(),
+            is_full: spool.store.full_queues(),
             cause: SpoolFullCause::from_spool(spool),
             last_full_at: None,
         }
@@ -60,8 +66,8 @@ impl FullQueues {
 
     /// Updates the state from `spool`. Returns whether it changed.
     pub(super) fn update(&mut self, spool: &Spool) -> bool {
-        let names = spool.config.queues.iter().map(|queue| &queue.name);
-        let has_changed = self.is_full != spool.full_queues()
+        let names = spool.store.config.queues.iter().map(|queue| &queue.name);
+        let has_changed = self.is_full != spool.store.full_queues()
             || self.cause != SpoolFullCause::from_spool(spool)
             || !self.names.iter().eq(names);
         if has_changed {

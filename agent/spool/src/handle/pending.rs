@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use crate::backlog::LinkLeases;
 use crate::commit_policy::CommitPolicy;
 use crate::ids::{BatchRowId, LinkIndex};
-use crate::leases::LinkLeases;
 use crate::tables::losses::InputLoss;
 use crate::{DeliveryOutcome, DropReason};
 

@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep_until};
 
+use crate::backlog::LinkLeases;
+use crate::backlog::read_ahead::ReadyBatch;
 use crate::ids::LinkIndex;
-use crate::leases::LinkLeases;
-use crate::leases::read_ahead::ReadyBatch;
 use crate::tables::losses::InputLoss;
 use crate::{DeliveryOutcome, DropReason, LinkMode, SpoolHandle};
 

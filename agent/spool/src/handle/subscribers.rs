@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 use tokio::time::Instant;
 
+use crate::backlog::LinkLeases;
 use crate::ids::{BatchRowId, LinkIndex};
-use crate::leases::LinkLeases;
 use crate::{DeliveryOutcome, PrefetchPermit, SpoolClosedError, SpoolHandle, SpoolSource};
 
 /// The retry backoff for batches that subscribers do not acknowledge.

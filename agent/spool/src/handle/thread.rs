@@ -26,7 +26,8 @@ use super::pending::{FinishedLease, PendingSpoolWork, ReadAheadRequest, coalesce
 use super::write_request::QueuedWrite;
 use super::{CommitObserver, CommitTrigger, FullQueues, ReadConsistency, SpoolThreadCommand};
 use crate::commit_policy::PendingWriteKind;
-use crate::space::reclaim::reclaim_steps_after_commit;
+use crate::replay::late_data::note_backlog_in_flight;
+use crate::space::reclaim::{reclaim_steps_after_commit, run_space_reclaim_step};
 use crate::tables::losses::InputLoss;
 use crate::{
     CommitError, DeliveryOutcome, DropReason, LinkIndex, PeerBatchOutcome, SealedBatch, Spool, SpoolError,
@@ -203,8 +204,8 @@ impl SpoolThread {
         }
 
         // Acks free space. This also retries the acks that a full disk has rejected.
-        let needs_space =
-            self.full_queues.borrow().is_any_full() || self.spool.budget.is_about_to_drop_batches();
+        let needs_space = self.full_queues.borrow().is_any_full()
+            || self.spool.store.space.budget.is_about_to_drop_batches();
         if needs_space {
             self.schedule_commit(PendingWriteKind::Blocking);
         }
@@ -214,7 +215,7 @@ impl SpoolThread {
     fn is_ack_urgent(&self, ack: &FinishedLease) -> bool {
         ack.link
             .index()
-            .is_some_and(|link| self.spool.config.links[link].rejects_duplicates)
+            .is_some_and(|link| self.spool.store.config.links[link].rejects_duplicates)
     }
 
     fn schedule_commit(&self, write: PendingWriteKind) {
@@ -248,7 +249,8 @@ impl SpoolThread {
         self.write_pending_losses()?;
 
         // If there is no space to recreate the file, this logs an error.
-        self.spool.recreate_file_if_deleted(self.clock.now())
+        let Spool { store, recovery, merges, .. } = &mut self.spool;
+        recovery.recreate_file_if_deleted(store, merges, self.clock.now())
     }
 
     fn publish_full_queues(&self) {
@@ -259,7 +261,7 @@ impl SpoolThread {
     /// Commits or rejects everything in the group.
     fn commit_group(&mut self) -> Result<(), SpoolError> {
         let mut group = std::mem::take(&mut self.group);
-        if self.spool.is_disk_full() {
+        if self.spool.store.space.is_disk_full() {
             self.reject_unshared_batches(&mut group, &CommitError::Full);
         }
         self.reject_overtaking_batches(&mut group);
@@ -283,7 +285,7 @@ impl SpoolThread {
         for _ in 0..max_steps {
             self.serve_lease_requests()?;
 
-            match self.spool.run_space_reclaim_step(0, self.clock.now()) {
+            match run_space_reclaim_step(&mut self.spool.store, 0, self.clock.now()) {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => return self.recover(error),
@@ -328,7 +330,7 @@ impl SpoolThread {
     /// Writes the losses in [`PendingSpoolWork`] to the loss list. If that fails, for example on a full disk, the next
     /// tick retries.
     fn write_pending_losses(&mut self) -> Result<(), SpoolError> {
-        if self.spool.is_without_file() {
+        if self.spool.store.space.is_without_file() {
             return Ok(());
         }
         let losses = self.pending.take_losses();
@@ -400,11 +402,11 @@ impl SpoolThread {
         let has_acks = !group.acks.is_empty();
 
         // The few batches that are accepted on a full disk fit into the last preallocation.
-        if has_batches && !self.spool.is_disk_full() {
-            self.spool.preallocate_growth()?;
+        if has_batches && !self.spool.store.space.is_disk_full() {
+            self.spool.store.space.preallocate_growth()?;
         }
 
-        self.spool.note_backlog_in_flight()?;
+        note_backlog_in_flight(&mut self.spool.store)?;
 
         let now = self.clock.now();
         let has_recent_acks = self.acked_at.is_some_and(|time| time.elapsed() < RECENT_ACK_WINDOW);
@@ -414,7 +416,7 @@ impl SpoolThread {
         } else {
             Vec::new()
         };
-        let decisions = self.spool.in_memory.ack_tracker.peek_pending_decisions();
+        let decisions = self.spool.store.acks.peek_pending_decisions();
 
         let batches = self.spool.transact(|transaction| {
             transaction.apply_ack_decisions(&decisions, now)?;
@@ -456,7 +458,7 @@ impl SpoolThread {
         self.metrics.on_commit(duration.as_secs_f64());
 
         for batch in &batches.new {
-            self.spool.maintenance.accepted_lines += i64::from(batch.original_lines);
+            self.spool.store.accepted_lines += i64::from(batch.original_lines);
             self.metrics.on_batch_accepted(&batch.lines_by_input);
         }
         for origin in &batches.duplicate_origins {
@@ -482,7 +484,7 @@ impl SpoolThread {
     /// Whether a request can be served now. Nothing is leased while the disk is too full to write acks, which bounds
     /// their number.
     fn can_lease(&self, request: &ReadAheadRequest) -> bool {
-        let are_acks_blocked = self.spool.is_disk_full() && !self.group.acks.is_empty();
+        let are_acks_blocked = self.spool.store.space.is_disk_full() && !self.group.acks.is_empty();
         if are_acks_blocked {
             return false;
         }
@@ -490,20 +492,26 @@ impl SpoolThread {
         request
             .link
             .index()
-            .is_some_and(|link| self.spool.can_lease(link, request.lane))
+            .is_some_and(|link| self.spool.store.backlog.can_lease(link, request.lane))
     }
 
     /// Recovers from an error if that is possible.
     fn recover(&mut self, error: SpoolError) -> Result<(), SpoolError> {
         match error {
             SpoolError::Full(_) => {
-                self.spool.enter_disk_full_mode();
+                self.spool.store.space.enter_disk_full_mode(&self.spool.store.db);
                 self.publish_full_queues();
                 Ok(())
             }
             SpoolError::Corrupt(cause) => {
-                self.spool.replace_corrupt_file(self.clock.now(), cause)?;
-                if let Err(error) = self.spool.record_loss_if_rolled_back(self.clock.now()) {
+                self.spool
+                    .recovery
+                    .replace_corrupt_file(&mut self.spool.store, self.clock.now(), cause)?;
+                if let Err(error) = self
+                    .spool
+                    .recovery
+                    .record_loss_if_rolled_back(&mut self.spool.store, self.clock.now())
+                {
                     self.recover(error)?;
                 }
                 Ok(())

@@ -17,9 +17,10 @@ use super::copies::UnsentCopies;
 use super::cursor::BatchCursor;
 use super::last_values::{LastValues, LineRole};
 use super::newest_values_file;
+use crate::SpoolError;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::store::Store;
 use crate::tables::held::{self, ReplayCopy};
-use crate::{Spool, SpoolError};
 
 /// A series that reports again needs no correction, so the first round waits a little longer than collectd's interval.
 const FIRST_WAIT: Duration = Duration::from_secs(12);
@@ -66,8 +67,8 @@ struct Round {
 }
 
 impl Round {
-    fn start(number: u32, spool: &Spool, now: WallTime) -> Self {
-        let last_overtaking_batch = spool.table_cache.next_id.previous();
+    fn start(number: u32, store: &Store, now: WallTime) -> Self {
+        let last_overtaking_batch = store.table_cache.next_id.previous();
         Self {
             number,
             last_overtaking_batch,
@@ -79,20 +80,20 @@ impl Round {
 impl Correction {
     /// Call this once the `late_batches` are delivered.
     pub(super) fn new(
-        spool: &Spool,
+        store: &Store,
         index: LinkIndex,
         late_batches: RangeInclusive<BatchRowId>,
         patterns: Vec<NamePattern>,
         now: WallTime,
     ) -> Self {
-        let link = spool.links[index].id;
-        let mut round = Round::start(1, spool, now);
-        if !spool.config.links[index].late_data.corrects_delays() {
+        let link = store.backlog.links[index].id;
+        let mut round = Round::start(1, store, now);
+        if !store.config.links[index].late_data.corrects_delays() {
             round.wait = now..now;
         }
 
         // A new process may reuse the numbers of deleted batches.
-        let mut stored_lines = newest_values_file::read(&spool.config.dir, link);
+        let mut stored_lines = newest_values_file::read(&store.config.dir, link);
         for (batch, _) in &mut stored_lines {
             *batch = (*batch).min(*late_batches.end()).max(*late_batches.start());
         }
@@ -115,7 +116,7 @@ impl Correction {
     /// Runs one short step. After an error, the step can be repeated.
     pub(super) fn advance(
         &mut self,
-        spool: &mut Spool,
+        store: &mut Store,
         max_lines_per_batch: u64,
         now: WallTime,
     ) -> Result<CorrectionStep, SpoolError> {
@@ -127,21 +128,21 @@ impl Correction {
             self.settled_until = self.sent_until;
         }
 
-        self.read_batches(spool)?;
-        let max_bytes = MAX_BYTES / spool.in_memory.replays.unfinished_links().len().max(1);
+        self.read_batches(store)?;
+        let max_bytes = MAX_BYTES / store.replays.unfinished_links().len().max(1);
         if !self.values.shrink_to(max_bytes) {
             self.unsent_slices = self.values.take_slices(max_lines_per_batch);
             return Ok(CorrectionStep::Advanced);
         }
-        if self.cursor.next_batch < spool.table_cache.next_id {
+        if self.cursor.next_batch < store.table_cache.next_id {
             return Ok(CorrectionStep::Advanced);
         }
         if !self.values.has_overwritten_lines() {
-            return Ok(self.end_partition(&spool.config.dir));
+            return Ok(self.end_partition(&store.config.dir));
         }
 
         // A draining agent gets no newer lines.
-        if self.round.wait.contains(&now) && !spool.in_memory.ack_tracker.shared.lock().is_draining {
+        if self.round.wait.contains(&now) && !store.acks.shared.lock().is_draining {
             return Ok(CorrectionStep::Waiting);
         }
         self.values.forget_correct_series();
@@ -151,8 +152,8 @@ impl Correction {
         Ok(CorrectionStep::Advanced)
     }
 
-    pub(super) fn on_delivered(&mut self, spool: &Spool, now: WallTime) {
-        self.round = Round::start(self.round.number, spool, now);
+    pub(super) fn on_delivered(&mut self, store: &Store, now: WallTime) {
+        self.round = Round::start(self.round.number, store, now);
     }
 
     fn end_partition(&mut self, dir: &Path) -> CorrectionStep {
@@ -171,11 +172,11 @@ impl Correction {
         CorrectionStep::Advanced
     }
 
-    fn read_batches(&mut self, spool: &mut Spool) -> Result<(), SpoolError> {
+    fn read_batches(&mut self, store: &mut Store) -> Result<(), SpoolError> {
         // A full spool evicts the oldest batches first, which are the late ones. 0.7.0 has not kept them at all.
         let first_batch = self.cursor.next_batch;
         if self.round.number == 1 {
-            let oldest = BatchCursor::new(self.link, BatchRowId::MIN).peek(spool, 1)?;
+            let oldest = BatchCursor::new(self.link, BatchRowId::MIN).peek(store, 1)?;
             if !self.stored_lines.is_empty() {
                 self.values.unread_until = Some(self.round.wait.start.seconds());
             } else if let Some(oldest) = oldest.first().filter(|oldest| oldest.batch > first_batch) {
@@ -186,7 +187,7 @@ impl Correction {
         let mut copies = Vec::new();
         for (delivery, batch) in self
             .cursor
-            .read(spool, u64::MAX, |delivery| delivery.copy_of.is_none() || delivery.is_correction())?
+            .read(store, u64::MAX, |delivery| delivery.copy_of.is_none() || delivery.is_correction())?
         {
             let mut content = Vec::new();
             if let Some(batch) = batch.filter(|batch| batch.append_lines(&mut content).is_ok()) {

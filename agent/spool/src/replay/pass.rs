@@ -16,12 +16,15 @@ use super::correction::{Correction, CorrectionStep};
 use super::cursor::BatchCursor;
 use super::request::QueuedReplay;
 use crate::ids::{BatchRowId, LinkIndex};
+use crate::replay::has_delayed_batches;
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
+use crate::space::reclaim::make_space;
+use crate::store::Store;
 use crate::tables::deliveries::{self, DeliveryToChange};
 use crate::tables::held::{self, ReplayCopy, ReplayedBatch};
 use crate::transaction::ReplaySeqAllocator;
-use crate::{LateDataPolicy, Spool, SpoolError};
+use crate::{LateDataPolicy, SpoolError};
 
 /// A new backlog waits behind at most about this many copied lines.
 const MAX_LINES_PER_STEP: u64 = 16_000;
@@ -74,7 +77,7 @@ struct SliceProgress {
 
 impl ReplayPass {
     /// Call this once the batches that `requests` refer to are delivered.
-    pub(super) fn new(spool: &Spool, link: LinkIndex, requests: &[QueuedReplay]) -> Result<Self, SpoolError> {
+    pub(super) fn new(store: &Store, link: LinkIndex, requests: &[QueuedReplay]) -> Result<Self, SpoolError> {
         // The patterns were validated when they were requested.
         let with_pattern =
             |request: &QueuedReplay| (request.clone(), request.selection.parse_pattern().unwrap_or_default());
@@ -86,8 +89,8 @@ impl ReplayPass {
 
         let mut pass = Self {
             requests: requests.iter().map(with_pattern).collect(),
-            sequence: ReplaySeqAllocator::for_database(&spool.db, requests[0].selection.database)?,
-            cursor: BatchCursor::new(spool.links[link].id, first_batch),
+            sequence: ReplaySeqAllocator::for_database(&store.db, requests[0].selection.database)?,
+            cursor: BatchCursor::new(store.backlog.links[link].id, first_batch),
             first_unreplayed_batch: first_batch,
             unread_lines: requests.iter().map(|request| request.lines).sum(),
             late_batches: None,
@@ -181,25 +184,25 @@ impl ReplayPass {
     /// Runs one short step. After an error, the step can be repeated.
     pub(super) fn advance(
         &mut self,
-        spool: &mut Spool,
+        store: &mut Store,
         link: LinkIndex,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        if spool.has_delayed_batches(link, now) {
+        if has_delayed_batches(store, link, now) {
             self.waits_for_space_since = None;
             return Ok(PassStep::Blocked);
         }
 
-        let pacer = spool.links[link].leases.pacer.lock().clone();
+        let pacer = store.backlog.links[link].leases.pacer.lock().clone();
         let max_lines = pacer.replay_lines_per_step(self.cause()).min(MAX_LINES_PER_STEP);
         match self.slice.read_at {
-            None if self.correction.is_some() => self.advance_correction(spool, link, max_lines, now),
-            None if self.has_unread_batches() => self.read_batches(spool, link, max_lines, now),
-            None => self.start_correction(spool, link, now),
+            None if self.correction.is_some() => self.advance_correction(store, link, max_lines, now),
+            None if self.has_unread_batches() => self.read_batches(store, link, max_lines, now),
+            None => self.start_correction(store, link, now),
             Some(_) if self.slice.unsent_copies.batches.is_empty() => {
-                self.end_slice_if_delivered(spool, link, now)
+                self.end_slice_if_delivered(store, link, now)
             }
-            Some(_) => self.send_copies(spool, link, &pacer, max_lines, now),
+            Some(_) => self.send_copies(store, link, &pacer, max_lines, now),
         }
     }
 
@@ -213,27 +216,30 @@ impl ReplayPass {
     /// Adds a few batches to the slice, and completes it if it is full or has the last selected batch.
     fn read_batches(
         &mut self,
-        spool: &mut Spool,
+        store: &mut Store,
         link: LinkIndex,
         max_lines: u64,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        let limit = spool
-            .limit_bytes()
-            .min(spool.max_link_bytes(link).unwrap_or(u64::MAX));
-        let replaying_links = spool.in_memory.replays.unfinished_links().len().max(1);
+        let limit = store
+            .space
+            .budget
+            .limits
+            .max_size_bytes
+            .min(store.max_link_bytes(link).unwrap_or(u64::MAX));
+        let replaying_links = store.replays.unfinished_links().len().max(1);
         let max_bytes = MAX_SLICE_BYTES.min(limit / SLICES_PER_SPOOL) / replaying_links as u64;
 
         let mut cursor = self.cursor;
         let is_selected =
             |delivery: &DeliveryToChange| self.requests().any(|request| request.includes(delivery));
         for (delivery, batch) in
-            cursor.read(spool, max_bytes.saturating_sub(self.slice.read_bytes), is_selected)?
+            cursor.read(store, max_bytes.saturating_sub(self.slice.read_bytes), is_selected)?
         {
             match batch.and_then(ReplayCopy::from_batch) {
                 Some(copy) => self.add_selected_lines(&delivery, &copy, max_lines),
                 None => {
-                    spool.transact(|transaction| transaction.drop_corrupt_replay_batch(&delivery, now))?
+                    store.transact(|transaction| transaction.drop_corrupt_replay_batch(&delivery, now))?
                 }
             }
             self.cursor.next_batch = delivery.batch.next();
@@ -248,7 +254,7 @@ impl ReplayPass {
             self.slice.read_at = Some(now);
 
             // Prometheus needs all series to advance together.
-            if spool.config.links[link].fresh_first {
+            if store.config.links[link].fresh_first {
                 self.slice.unsent_copies = self.slice.unsent_copies.grouped_by_series(max_lines);
             }
         }
@@ -295,7 +301,7 @@ impl ReplayPass {
     /// Adds the next copies to the backlog.
     fn send_copies(
         &mut self,
-        spool: &mut Spool,
+        store: &mut Store,
         link: LinkIndex,
         pacer: &CatchUpPacer,
         max_lines: u64,
@@ -308,16 +314,16 @@ impl ReplayPass {
 
         // Giving up a correction would leave wrong values, so it goes on in a full spool, at the pace of delivery.
         let purpose = match self.correction {
-            Some(_) => SpoolWritePurpose::Transfer { is_drained: self.are_copies_delivered(spool, link)? },
+            Some(_) => SpoolWritePurpose::Transfer { is_drained: self.are_copies_delivered(store, link)? },
             None => SpoolWritePurpose::Replay,
         };
-        match spool.make_space(purpose, now)? {
+        match make_space(store, purpose, now)? {
             SpaceGrant::Now => self.waits_for_space_since = None,
             SpaceGrant::Soon => return Ok(PassStep::Advanced),
             SpaceGrant::AfterDelivery => {
                 // A full disk could not record the unverified range.
                 let wait = now.since(*self.waits_for_space_since.get_or_insert(now));
-                if wait > MAX_WAIT_FOR_SPACE && self.correction.is_none() && !spool.is_disk_full() {
+                if wait > MAX_WAIT_FOR_SPACE && self.correction.is_none() && !store.space.is_disk_full() {
                     return Ok(PassStep::OutOfSpace);
                 }
                 return Ok(PassStep::Blocked);
@@ -328,9 +334,9 @@ impl ReplayPass {
         let mut sequence = self.sequence;
         let mut copy_ids = Vec::new();
         let mut step_lines = 0;
-        let mut free_bytes = spool.budget.limits.max_slice_bytes();
+        let mut free_bytes = store.space.budget.limits.max_slice_bytes();
         let (original, _) = self.late_batches.unwrap_or_default();
-        spool.transact(|transaction| {
+        store.transact(|transaction| {
             for (copy, lines) in &self.slice.unsent_copies.batches {
                 copy_ids.push(transaction.append_replay_copy(link, copy, original, &mut sequence, now)?);
 
@@ -355,32 +361,32 @@ impl ReplayPass {
         Some(*self.sent_copies().first()?..=*self.sent_copies().last()?)
     }
 
-    fn are_copies_delivered(&self, spool: &Spool, link: LinkIndex) -> Result<bool, SpoolError> {
+    fn are_copies_delivered(&self, store: &Store, link: LinkIndex) -> Result<bool, SpoolError> {
         let Some(copies) = self.sent_range() else {
             return Ok(true);
         };
-        Ok(deliveries::first_in_transit(&spool.db, spool.links[link].id, &copies)?.is_none())
+        Ok(deliveries::first_in_transit(&store.db, store.backlog.links[link].id, &copies)?.is_none())
     }
 
     fn end_slice_if_delivered(
         &mut self,
-        spool: &mut Spool,
+        store: &mut Store,
         link: LinkIndex,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
-        if !self.are_copies_delivered(spool, link)? {
+        if !self.are_copies_delivered(store, link)? {
             return Ok(PassStep::Blocked);
         }
 
         let SliceProgress { originals, sent_copies, read_at, .. } = &self.slice;
         if let Some((correction, _)) = &mut self.correction {
-            correction.on_delivered(spool, now);
+            correction.on_delivered(store, now);
         } else if !sent_copies.is_empty() {
             // The other databases have not got these batches again, so no later request may skip them.
             let originals = if self.database().is_some() { &[][..] } else { originals };
-            let link = spool.links[link].id;
+            let link = store.backlog.links[link].id;
             let read_at = read_at.unwrap_or(now);
-            spool.transact(|transaction| {
+            store.transact(|transaction| {
                 transaction.end_replay_slice(link, originals, sent_copies, read_at, now)
             })?;
         }
@@ -397,28 +403,28 @@ impl ReplayPass {
 
     fn start_correction(
         &mut self,
-        spool: &Spool,
+        store: &Store,
         link: LinkIndex,
         now: WallTime,
     ) -> Result<PassStep, SpoolError> {
         // Other databases store each timestamp, and may reject a line that they have.
         let database = self.database().unwrap_or(DatabaseTag::ANY_GRAPHITE);
         let is_wanted =
-            database.is_graphite() && spool.config.links[link].late_data != LateDataPolicy::Ignore;
+            database.is_graphite() && store.config.links[link].late_data != LateDataPolicy::Ignore;
         let Some((first, last)) = self.late_batches.filter(|_| is_wanted) else {
             return Ok(PassStep::Finished);
         };
-        self.sequence = ReplaySeqAllocator::for_database(&spool.db, Some(database))?;
+        self.sequence = ReplaySeqAllocator::for_database(&store.db, Some(database))?;
 
         let patterns: Option<_> = self.requests.iter().map(|(_, pattern)| pattern.clone()).collect();
-        let correction = Correction::new(spool, link, first..=last, patterns.unwrap_or_default(), now);
-        self.correction = Some((correction, spool.table_cache.next_id));
+        let correction = Correction::new(store, link, first..=last, patterns.unwrap_or_default(), now);
+        self.correction = Some((correction, store.table_cache.next_id));
         Ok(PassStep::Advanced)
     }
 
     fn advance_correction(
         &mut self,
-        spool: &mut Spool,
+        store: &mut Store,
         link: LinkIndex,
         max_lines: u64,
         now: WallTime,
@@ -426,12 +432,12 @@ impl ReplayPass {
         let Some((correction, first_copy)) = &mut self.correction else {
             return Ok(PassStep::Finished);
         };
-        match correction.advance(spool, max_lines, now)? {
+        match correction.advance(store, max_lines, now)? {
             CorrectionStep::Advanced => Ok(PassStep::Advanced),
             CorrectionStep::Waiting => Ok(PassStep::Blocked),
             CorrectionStep::Send(unsent_copies) => {
                 tracing::info!(
-                    link = spool.config.links[link].name,
+                    link = store.config.links[link].name,
                     metrics = unsent_copies.lines(),
                     "sending values again that late data may have overwritten"
                 );
@@ -443,7 +449,7 @@ impl ReplayPass {
                 Ok(PassStep::Advanced)
             }
             CorrectionStep::Finished => {
-                held::mark_as_corrections(&spool.db, spool.links[link].id, *first_copy)?;
+                held::mark_as_corrections(&store.db, store.backlog.links[link].id, *first_copy)?;
                 Ok(PassStep::Finished)
             }
         }

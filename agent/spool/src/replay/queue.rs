@@ -337,7 +337,7 @@ impl ReplayQueue {
         is_in_pass || replays.waiting.iter().any(covers)
     }
 
-    pub(super) fn pins(&self, is_enforced: bool) -> ReplayPins {
+    pub(crate) fn pins(&self, is_enforced: bool) -> ReplayPins {
         let mut pins = ReplayPins { is_enforced, ..ReplayPins::default() };
         for (&link, replays) in &self.links {
             pins.links.extend(replays.pin().map(|pin| (link, pin)));

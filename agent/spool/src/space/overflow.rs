@@ -13,11 +13,13 @@ use forwarder::{Lane, WallTime};
 use tokio::time::Instant;
 use topology::model::OverflowPolicy;
 
+use crate::backlog::SpoolLink;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::sqlite::{self, PAGE_BYTES, RETAINED_FREE_PAGES};
+use crate::store::Store;
 use crate::tables::tally::{self, TallyAccount};
 use crate::tables::{batches, deliveries, links, unacknowledged};
-use crate::{BatchTotals, Spool, SpoolError, SpoolLink, SpoolLinkReport, SpoolReport};
+use crate::{BatchTotals, Spool, SpoolError, SpoolLinkReport, SpoolReport};
 
 /// Overflow starts when the free space falls below this, or below an eighth of a small spool.
 const MAX_OVERFLOW_HEADROOM_BYTES: u64 = 64 * 1024 * 1024;
@@ -40,238 +42,229 @@ impl Spool {
     /// Tells the links how close they are to a limit, through their pacers and [`crate::UnackedSummary::is_overflowing`].
     pub(crate) fn publish_overflow_state(&mut self, now: WallTime) -> Result<(), SpoolError> {
         if self
-            .maintenance
             .overflow_updated_at
             .is_some_and(|time| time.elapsed() < OVERFLOW_CHECK_INTERVAL)
         {
             return Ok(());
         }
-        self.maintenance.overflow_updated_at = Some(Instant::now());
+        self.overflow_updated_at = Some(Instant::now());
 
         // Most of the time, no link has anything to send and no report is needed.
         let has_unsent = |link: &SpoolLink| Lane::ALL.into_iter().any(|lane| link.leases.has_unsent(lane));
-        let report = if self.links.iter().any(has_unsent) {
+        let report = if self.store.backlog.links.iter().any(has_unsent) {
             self.report()?
         } else {
             SpoolReport::default()
         };
 
-        for (index, config) in LinkIndex::enumerate(&self.config.links) {
+        for (index, config) in LinkIndex::enumerate(&self.store.config.links) {
             let mut is_overflowing = false;
             let mut backlog = BacklogState::default();
-            if has_unsent(&self.links[index])
+            if has_unsent(&self.store.backlog.links[index])
                 && let Some(link) = report.links.iter().find(|link| link.name == config.name)
             {
-                is_overflowing = config.awaits_acks && self.is_overflowing(index, link, &report, now);
-                backlog = self.describe_backlog(index, link, &report, now)?;
+                is_overflowing =
+                    config.awaits_acks && should_overflow(&self.store, index, link, &report, now);
+                backlog = describe_backlog(&self.store, index, link, &report, now)?;
             }
 
-            let leases = &self.links[index].leases;
+            let leases = &self.store.backlog.links[index].leases;
             leases.unacked_summary.lock().is_overflowing = is_overflowing;
             leases.pacer.lock().observe_backlog(backlog);
         }
         Ok(())
     }
+}
 
-    fn describe_backlog(
-        &self,
-        index: LinkIndex,
-        link: &SpoolLinkReport,
-        spool: &SpoolReport,
-        now: WallTime,
-    ) -> Result<BacklogState, SpoolError> {
-        let mut backlog = self.measure_backlog(index, link.queued_lines())?;
+fn describe_backlog(
+    store: &Store,
+    index: LinkIndex,
+    link: &SpoolLinkReport,
+    spool: &SpoolReport,
+    now: WallTime,
+) -> Result<BacklogState, SpoolError> {
+    let mut backlog = store.backlog.measure_backlog(&store.db, index, link.queued_lines())?;
 
-        let is_near_spool_limit = spool.backlog_headroom_bytes() < spool.limit_bytes / NEAR_LIMIT_DIVISOR;
-        let is_near_link_limit = self
-            .max_link_bytes(index)
-            .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit - limit / NEAR_LIMIT_DIVISOR);
-        backlog.is_near_limit = is_near_spool_limit || is_near_link_limit;
+    let is_near_spool_limit = spool.backlog_headroom_bytes() < spool.limit_bytes / NEAR_LIMIT_DIVISOR;
+    let is_near_link_limit = store
+        .max_link_bytes(index)
+        .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit - limit / NEAR_LIMIT_DIVISOR);
+    backlog.is_near_limit = is_near_spool_limit || is_near_link_limit;
 
-        if let Some(max_age) = self.config.links[index].max_age
-            && let Some(oldest) = link.oldest_ms
+    if let Some(max_age) = store.config.links[index].max_age
+        && let Some(oldest) = link.oldest_ms
+    {
+        backlog.expiring = (now.since(oldest) + MAX_AGE_MARGIN)
+            .saturating_sub(max_age)
+            .min(MAX_AGE_MARGIN);
+    }
+    Ok(backlog)
+}
+
+fn should_overflow(
+    store: &Store,
+    index: LinkIndex,
+    link: &SpoolLinkReport,
+    spool: &SpoolReport,
+    now: WallTime,
+) -> bool {
+    // The link's own limits would soon drop its backlog.
+    if let Some(max_age) = store.config.links[index].max_age
+        && link.oldest_ms.is_some_and(|oldest| now.since(oldest) > max_age / 2)
+    {
+        return true;
+    }
+    if store
+        .max_link_bytes(index)
+        .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit / 2)
+    {
+        return true;
+    }
+
+    if !should_keep_ingest_headroom(store) {
+        return false;
+    }
+
+    // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the
+    // estimate.
+    let headroom = MAX_OVERFLOW_HEADROOM_BYTES.min(spool.limit_bytes / 8);
+    let shortfall = headroom.saturating_sub(spool.backlog_headroom_bytes().min(replay_headroom_bytes(store)));
+    spool.is_full || link.unacknowledged.estimated_file_bytes() < 2 * shortfall
+}
+
+/// Bytes by which the spool can grow before it evicts batches that a replay needs. These may be the only copy, so
+/// the batches that the broker has go first.
+fn replay_headroom_bytes(store: &Store) -> u64 {
+    if store.replays.unfinished_links().is_empty() {
+        return u64::MAX;
+    }
+    store
+        .space
+        .budget
+        .limits
+        .free_bytes_with_held(store.space.budget.usage)
+}
+
+/// A draining agent has no producers to block, but its self-metrics could still cause drops.
+fn should_keep_ingest_headroom(store: &Store) -> bool {
+    !store.acks.shared.lock().is_draining || store.config.when_full == OverflowPolicy::DropOldest
+}
+
+/// The space that the backlog of `link` leaves for its unacknowledged batches, if the link has a limit.
+pub(crate) fn max_unacknowledged_bytes(store: &Store, link: LinkIndex) -> Result<Option<u64>, SpoolError> {
+    if !store.config.links[link].awaits_acks {
+        return Ok(None);
+    }
+    let Some(limit) = store.max_link_bytes(link) else {
+        return Ok(None);
+    };
+
+    let remaining_bytes = limit.saturating_sub(store.backlog_bytes(link)?);
+    Ok(Some(remaining_bytes.max(store.space.budget.limits.max_slice_bytes())))
+}
+
+/// Evicts about `bytes` of unacknowledged batches, because `link` is at its own limit.
+pub(crate) fn evict_unacked_for_link(
+    store: &mut Store,
+    link: LinkIndex,
+    bytes: u64,
+    now: WallTime,
+) -> Result<BatchTotals, SpoolError> {
+    let links = [store.backlog.links[link].id];
+    let candidates = unacked_eviction_candidates(store, &links)?;
+    evict_unacknowledged(store, &links, candidates, bytes, now)
+}
+
+/// Evicts some unacknowledged batches if the spool or the disk is full, and if they can free enough space. Returns
+/// whether it evicted any.
+pub(crate) fn evict_unacked_if_full(store: &mut Store, now: WallTime) -> Result<bool, SpoolError> {
+    // The topology sets the limits. A configuration from the spool file has only an estimate, so evict nothing.
+    if store.config.is_from_spool_file || store.space.budget.usage.unacknowledged_bytes == 0 {
+        return Ok(false);
+    }
+
+    let slice_bytes = store.space.budget.limits.max_slice_bytes();
+    let missing_for_ingest = bytes_to_free(store)?;
+    let missing_for_replay = slice_bytes.saturating_sub(replay_headroom_bytes(store));
+    let missing_bytes = missing_for_ingest.max(missing_for_replay);
+    let can_free_enough = store
+        .space
+        .budget
+        .limits
+        .unacknowledged_file_bytes(store.space.budget.usage)
+        >= missing_bytes + slice_bytes;
+    if missing_bytes == 0 || !can_free_enough || !should_keep_ingest_headroom(store) {
+        return Ok(false);
+    }
+
+    // A replay that lacks the later values of its points would leave older ones behind, so it gives way instead.
+    let is_for_replay = missing_for_ingest == 0;
+    let pins = store.replay_pins();
+
+    // Links share one stored copy of a batch, so evicting a batch that another link has yet to send frees no space.
+    let links = links::all_ids(&store.db)?;
+    let mut candidates = Vec::new();
+    for id in unacked_eviction_candidates(store, &links)? {
+        if candidates.len() < MAX_EVICTIONS_PER_TRANSACTION
+            && !deliveries::is_unsent_on_any_link(&store.db, id)?
+            && !(is_for_replay && pins.may_update_selection(&store.db, id)?)
         {
-            backlog.expiring = (now.since(oldest) + MAX_AGE_MARGIN)
-                .saturating_sub(max_age)
-                .min(MAX_AGE_MARGIN);
-        }
-        Ok(backlog)
-    }
-
-    fn is_overflowing(
-        &self,
-        index: LinkIndex,
-        link: &SpoolLinkReport,
-        spool: &SpoolReport,
-        now: WallTime,
-    ) -> bool {
-        // The link's own limits would soon drop its backlog.
-        if let Some(max_age) = self.config.links[index].max_age
-            && link.oldest_ms.is_some_and(|oldest| now.since(oldest) > max_age / 2)
-        {
-            return true;
-        }
-        if self
-            .max_link_bytes(index)
-            .is_some_and(|limit| link.backlog.estimated_file_bytes() > limit / 2)
-        {
-            return true;
-        }
-
-        if !self.should_keep_ingest_headroom() {
-            return false;
-        }
-
-        // The broker gets only as much as the spool may soon have to evict. The factor allows for the error of the
-        // estimate.
-        let headroom = MAX_OVERFLOW_HEADROOM_BYTES.min(spool.limit_bytes / 8);
-        let shortfall =
-            headroom.saturating_sub(spool.backlog_headroom_bytes().min(self.replay_headroom_bytes()));
-        spool.is_full || link.unacknowledged.estimated_file_bytes() < 2 * shortfall
-    }
-
-    /// Bytes by which the spool can grow before it evicts batches that a replay needs. These may be the only copy, so
-    /// the batches that the broker has go first.
-    fn replay_headroom_bytes(&self) -> u64 {
-        if self.in_memory.replays.unfinished_links().is_empty() {
-            return u64::MAX;
-        }
-        self.budget.limits.free_bytes_with_held(self.budget.usage)
-    }
-
-    /// A draining agent has no producers to block, but its self-metrics could still cause drops.
-    fn should_keep_ingest_headroom(&self) -> bool {
-        !self.in_memory.ack_tracker.shared.lock().is_draining
-            || self.config.when_full == OverflowPolicy::DropOldest
-    }
-
-    /// The `max_size` of `link` or of its queue, whichever is smaller.
-    pub(crate) fn max_link_bytes(&self, link: LinkIndex) -> Option<u64> {
-        let queue =
-            &self.config.queues[self.config.link_sets[self.config.first_link_set_containing(link)].queue];
-        match (self.config.links[link].max_size_bytes, queue.reject_at_bytes) {
-            (Some(link_limit), Some(queue_limit)) => Some(link_limit.min(queue_limit)),
-            (Some(limit), None) | (None, Some(limit)) => Some(limit),
-            (None, None) => None,
+            candidates.push(id);
         }
     }
 
-    /// The space that the backlog of `link` leaves for its unacknowledged batches, if the link has a limit.
-    pub(super) fn max_unacknowledged_bytes(&self, link: LinkIndex) -> Result<Option<u64>, SpoolError> {
-        if !self.config.links[link].awaits_acks {
-            return Ok(None);
-        }
-        let Some(limit) = self.max_link_bytes(link) else {
-            return Ok(None);
-        };
+    let bytes = store.space.budget.limits.reclaim_step_bytes(missing_bytes);
+    let evicted_amount = evict_unacknowledged(store, &links, candidates, bytes, now)?;
+    store.refresh_usage();
+    Ok(evicted_amount.batches > 0)
+}
 
-        let remaining_bytes = limit.saturating_sub(self.backlog_bytes(link)?);
-        Ok(Some(remaining_bytes.max(self.budget.limits.max_slice_bytes())))
+/// The bytes that must be freed before the spool stops blocking or dropping.
+fn bytes_to_free(store: &Store) -> Result<u64, SpoolError> {
+    let mut missing_on_disk = store.space.disk_bytes_needed_to_resume().unwrap_or(0);
+    if missing_on_disk > 0 {
+        // Earlier evictions may not have shrunk the file yet.
+        let (_, free_pages) = sqlite::page_counts(&store.db)?;
+        let returnable_bytes = free_pages.saturating_sub(RETAINED_FREE_PAGES) * PAGE_BYTES;
+        missing_on_disk = missing_on_disk.saturating_sub(returnable_bytes);
     }
+    Ok(store.space.budget.excess_bytes().max(missing_on_disk))
+}
 
-    /// Evicts about `bytes` of unacknowledged batches, because `link` is at its own limit.
-    pub(super) fn evict_unacked_for_link(
-        &mut self,
-        link: LinkIndex,
-        bytes: u64,
-        now: WallTime,
-    ) -> Result<BatchTotals, SpoolError> {
-        let links = [self.links[link].id];
-        let candidates = self.unacked_eviction_candidates(&links)?;
-        self.evict_unacknowledged(&links, candidates, bytes, now)
+fn unacked_eviction_candidates(store: &Store, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {
+    let mut ids = BTreeSet::new();
+    for &link in links {
+        let batches =
+            unacknowledged::find(&store.db, link, &(BatchRowId::MIN..=BatchRowId::MAX), CANDIDATES_PER_LINK)?;
+        ids.extend(batches.iter().map(|batch| batch.id));
     }
+    Ok(ids.into_iter().collect())
+}
 
-    /// Evicts some unacknowledged batches if the spool or the disk is full, and if they can free enough space. Returns
-    /// whether it evicted any.
-    pub(super) fn evict_unacked_if_full(&mut self, now: WallTime) -> Result<bool, SpoolError> {
-        // The topology sets the limits. A configuration from the spool file has only an estimate, so evict nothing.
-        if self.config.is_from_spool_file || self.budget.usage.unacknowledged_bytes == 0 {
-            return Ok(false);
+/// Evicts the first `bytes` of `candidates`. Evicts nothing if there are too few candidates.
+fn evict_unacknowledged(
+    store: &mut Store,
+    links: &[LinkRowId],
+    candidates: Vec<BatchRowId>,
+    bytes: u64,
+    now: WallTime,
+) -> Result<BatchTotals, SpoolError> {
+    let tombstones = tally::account_total(&store.db, TallyAccount::Evicted)?
+        .batches
+        .unsigned_abs();
+    let max_tombstones = MAX_TOMBSTONES.min(store.space.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
+    let keeps_tombstones = tombstones < max_tombstones;
+
+    let mut selected_ids = Vec::new();
+    let mut selected_bytes = 0;
+    for id in candidates {
+        selected_ids.push(id);
+        selected_bytes += batches::read_batch_totals(&store.db, id)?.estimated_file_bytes();
+        if selected_bytes >= bytes || selected_ids.len() == MAX_EVICTIONS_PER_TRANSACTION {
+            return store.transact(|transaction| {
+                transaction.evict_unacknowledged(links, &selected_ids, keeps_tombstones, now)
+            });
         }
-
-        let slice_bytes = self.budget.limits.max_slice_bytes();
-        let missing_for_ingest = self.bytes_to_free()?;
-        let missing_for_replay = slice_bytes.saturating_sub(self.replay_headroom_bytes());
-        let missing_bytes = missing_for_ingest.max(missing_for_replay);
-        let can_free_enough =
-            self.budget.limits.unacknowledged_file_bytes(self.budget.usage) >= missing_bytes + slice_bytes;
-        if missing_bytes == 0 || !can_free_enough || !self.should_keep_ingest_headroom() {
-            return Ok(false);
-        }
-
-        // A replay that lacks the later values of its points would leave older ones behind, so it gives way instead.
-        let is_for_replay = missing_for_ingest == 0;
-        let pins = self.replay_pins();
-
-        // Links share one stored copy of a batch, so evicting a batch that another link has yet to send frees no space.
-        let links = links::all_ids(&self.db)?;
-        let mut candidates = Vec::new();
-        for id in self.unacked_eviction_candidates(&links)? {
-            if candidates.len() < MAX_EVICTIONS_PER_TRANSACTION
-                && !deliveries::is_unsent_on_any_link(&self.db, id)?
-                && !(is_for_replay && pins.may_update_selection(&self.db, id)?)
-            {
-                candidates.push(id);
-            }
-        }
-
-        let bytes = self.budget.limits.reclaim_step_bytes(missing_bytes);
-        let evicted_amount = self.evict_unacknowledged(&links, candidates, bytes, now)?;
-        self.refresh_usage();
-        Ok(evicted_amount.batches > 0)
     }
-
-    /// The bytes that must be freed before the spool stops blocking or dropping.
-    fn bytes_to_free(&self) -> Result<u64, SpoolError> {
-        let mut missing_on_disk = self.disk_bytes_needed_to_resume().unwrap_or(0);
-        if missing_on_disk > 0 {
-            // Earlier evictions may not have shrunk the file yet.
-            let (_, free_pages) = sqlite::page_counts(&self.db)?;
-            let returnable_bytes = free_pages.saturating_sub(RETAINED_FREE_PAGES) * PAGE_BYTES;
-            missing_on_disk = missing_on_disk.saturating_sub(returnable_bytes);
-        }
-        Ok(self.budget.excess_bytes().max(missing_on_disk))
-    }
-
-    fn unacked_eviction_candidates(&self, links: &[LinkRowId]) -> Result<Vec<BatchRowId>, SpoolError> {
-        let mut ids = BTreeSet::new();
-        for &link in links {
-            let batches = unacknowledged::find(
-                &self.db,
-                link,
-                &(BatchRowId::MIN..=BatchRowId::MAX),
-                CANDIDATES_PER_LINK,
-            )?;
-            ids.extend(batches.iter().map(|batch| batch.id));
-        }
-        Ok(ids.into_iter().collect())
-    }
-
-    /// Evicts the first `bytes` of `candidates`. Evicts nothing if there are too few candidates.
-    fn evict_unacknowledged(
-        &mut self,
-        links: &[LinkRowId],
-        candidates: Vec<BatchRowId>,
-        bytes: u64,
-        now: WallTime,
-    ) -> Result<BatchTotals, SpoolError> {
-        let tombstones = tally::account_total(&self.db, TallyAccount::Evicted)?
-            .batches
-            .unsigned_abs();
-        let max_tombstones = MAX_TOMBSTONES.min(self.budget.limits.max_size_bytes / BYTES_PER_TOMBSTONE);
-        let keeps_tombstones = tombstones < max_tombstones;
-
-        let mut selected_ids = Vec::new();
-        let mut selected_bytes = 0;
-        for id in candidates {
-            selected_ids.push(id);
-            selected_bytes += batches::read_batch_totals(&self.db, id)?.estimated_file_bytes();
-            if selected_bytes >= bytes || selected_ids.len() == MAX_EVICTIONS_PER_TRANSACTION {
-                return self.transact(|transaction| {
-                    transaction.evict_unacknowledged(links, &selected_ids, keeps_tombstones, now)
-                });
-            }
-        }
-        Ok(BatchTotals::default())
-    }
+    Ok(BatchTotals::default())
 }

@@ -4,7 +4,6 @@
 //! bodies, and rewrites only the deliveries that had text markers. A migrated file has the same schema and root pages as
 //! a new file, which `file::header` relies on.
 
-mod corrupt_batches;
 mod format_4;
 mod records;
 

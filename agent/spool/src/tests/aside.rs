@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::advance;
 
 use super::*;
+use crate::backlog::set_aside::continue_set_aside_requeue;
 use crate::tests::faults::incompressible_lines;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -38,7 +39,7 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     assert_eq!(batch_counts(&spool), (0, 4, 0));
 
     advance(MINUTE * 9).await;
-    assert!(!spool.can_lease(LINK, Lane::Backlog));
+    assert!(!spool.store.backlog.can_lease(LINK, Lane::Backlog));
     assert!(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap().is_empty());
 
     advance(MINUTE).await;
@@ -61,7 +62,7 @@ async fn one_batch_of_each_reason_is_retried_and_the_others_follow_its_delivery(
     assert_eq!(followers.iter().map(|lease| lease.first.0).collect::<Vec<_>>(), [2, 3]);
 
     advance(MINUTE * 19).await;
-    assert!(!spool.can_lease(LINK, Lane::Backlog), "the next wait is twice as long");
+    assert!(!spool.store.backlog.can_lease(LINK, Lane::Backlog), "the next wait is twice as long");
     advance(MINUTE).await;
     assert_eq!(spool.lease(LINK, Lane::Backlog, 1 << 20).unwrap()[0].first.0, 4);
 }
@@ -77,7 +78,7 @@ async fn set_aside_batches_are_retried_after_a_restart_and_after_a_lost_session(
     for _ in 0..2 {
         advance(MINUTE * 10).await;
         let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
-        spool.links[0].leases.release(lease_key(lease.first));
+        spool.store.backlog.links[0].leases.release(lease_key(lease.first));
         assert!(spool.lease(LINK, Lane::Backlog, 1).unwrap().is_empty(), "the batch is still set aside");
         assert_eq!(batch_counts(&spool), (0, 1, 0));
     }
@@ -93,7 +94,7 @@ async fn a_link_with_two_lanes_retries_set_aside_batches() {
         "loop",
     );
     let mut spool = Spool::open(lanes::two_lane_config(dir.path()), WallTime(0)).unwrap();
-    spool.links[0]
+    spool.store.backlog.links[0]
         .retries
         .on_retry("loop", tokio::time::Instant::now() - MINUTE * 10);
 
@@ -115,11 +116,11 @@ async fn reloads_do_not_postpone_a_retry() {
     append_and_set_aside(&mut spool, "a 1 1\n", "loop");
 
     for _ in 0..2 {
-        assert!(!spool.can_lease(LINK, Lane::Backlog));
+        assert!(!spool.store.backlog.can_lease(LINK, Lane::Backlog));
         tokio::time::advance(MINUTE * 5).await;
         spool.reconfigure(one_link_config(dir.path()), &[]).unwrap();
     }
-    assert!(spool.can_lease(LINK, Lane::Backlog));
+    assert!(spool.store.backlog.can_lease(LINK, Lane::Backlog));
 }
 
 /// A move makes the link rescan its batches, up to its last committed row.
@@ -140,7 +141,7 @@ fn retried_batches_are_found_after_a_move_of_older_ones() {
         change::command_for_link("archive", SpoolChangeAction::MoveTo("eu".to_owned())),
     );
 
-    while spool.can_lease(LINK, Lane::Backlog) {
+    while spool.store.backlog.can_lease(LINK, Lane::Backlog) {
         let lease = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
         respond_to_lease(&mut spool, &lease, &DeliveryOutcome::Delivered);
     }
@@ -224,7 +225,7 @@ fn a_spool_that_rejects_drops_no_set_aside_batches() {
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let mut batches = 0;
-    while !spool.is_full() {
+    while !spool.store.space.is_full() {
         append_and_set_aside(&mut spool, &incompressible_lines(batches), "loop");
         spool.tick(clock_at(0), || false).unwrap();
         batches += 1;
@@ -251,7 +252,7 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
 
     for number in 0..2400 {
         append_and_set_aside(&mut spool, &incompressible_lines(number), "loop");
-        assert!(!spool.is_full());
+        assert!(!spool.store.space.is_full());
         if number % 50 == 0 {
             run_maintenance(&mut spool, clock_at(0));
         }
@@ -263,6 +264,7 @@ fn set_aside_batches_never_fill_the_spool_and_the_oldest_are_dropped() {
     assert!((limit / 2..=limit + limit / 8).contains(&set_aside_bytes), "{set_aside_bytes}");
     assert_eq!(link.set_aside.batches + link.dropped(DropReason::SetAsideLimit).batches, 2400);
     let oldest: i64 = spool
+        .store
         .db
         .query_row("SELECT min(id) FROM batch", [], |row| row.get(0))
         .unwrap();
@@ -328,9 +330,9 @@ async fn set_aside_batches_are_retried_after_a_failed_requeue() {
     let probe = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     respond_to_lease(&mut spool, &probe, &DeliveryOutcome::Delivered);
 
-    spool.db.pragma_update(None, "query_only", true).unwrap();
-    spool.continue_set_aside_requeue().unwrap_err();
-    spool.db.pragma_update(None, "query_only", false).unwrap();
+    spool.store.db.pragma_update(None, "query_only", true).unwrap();
+    continue_set_aside_requeue(&mut spool.store).unwrap_err();
+    spool.store.db.pragma_update(None, "query_only", false).unwrap();
 
     advance(MINUTE * 10).await;
     assert_eq!(spool.lease(LINK, Lane::Backlog, 1).unwrap().len(), 1);
@@ -342,7 +344,7 @@ async fn a_set_aside_batch_is_undelivered_but_not_sendable() {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     let has_undelivered_and_sendable = |spool: &Spool| {
         let scan = spool
-            .begin_backlog_scan(&spool.config.links[LINK].name)
+            .begin_backlog_scan(&spool.store.config.links[LINK].name)
             .unwrap()
             .unwrap();
         let scan = spool.continue_backlog_scan(scan).unwrap().unwrap();

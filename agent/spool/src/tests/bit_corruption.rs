@@ -27,7 +27,7 @@ async fn drain_and_count_lines(spool: Spool) -> usize {
         let mut lines = BTreeSet::new();
         for _ in 0..5 {
             while handle
-                .run_on_thread(|spool| !spool.table_cache.salvages.is_empty())
+                .run_on_thread(|spool| !spool.store.table_cache.salvages.is_empty())
                 .await
                 .unwrap()
             {}
@@ -176,8 +176,8 @@ fn the_backlog_on_a_disk_that_is_mounted_late_is_merged_even_across_a_restart() 
     fs::rename(&dir, hidden).unwrap();
     fs::rename(disk, &dir).unwrap();
     spool.tick(clock_at(7), || false).unwrap();
-    assert!(spool.run_merge_step(WallTime(7)).unwrap());
-    assert!(spool.unmerged_lines("eu") > 0);
+    assert!(spool.merges.run_merge_step(&mut spool.store, WallTime(7)).unwrap());
+    assert!(spool.merges.unmerged_lines("eu") > 0);
     assert_eq!(spool.report().unwrap().backlog_lines(), 60_001);
     assert!(spool.begin_backlog_scan("eu").unwrap().is_none());
     drop(spool);
@@ -268,6 +268,7 @@ fn spool_with_two_batches(config: SpoolConfig) -> Spool {
 
 fn corrupt_first_batch(spool: &Spool) {
     spool
+        .store
         .db
         .execute("UPDATE body SET bytes = x'00112233' WHERE id = 1", [])
         .unwrap();
@@ -363,6 +364,7 @@ fn a_corrupt_size_costs_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(one_link_config(dir.path()));
     spool
+        .store
         .db
         .execute("UPDATE batch SET raw_bytes = 4 WHERE id = 1", [])
         .unwrap();
@@ -380,6 +382,7 @@ fn a_corrupt_number_of_lines_is_corrected_once_the_next_hop_rejects_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(one_link_config(dir.path()));
     spool
+        .store
         .db
         .execute("UPDATE batch SET lines = 65 WHERE id = 1", [])
         .unwrap();
@@ -401,6 +404,7 @@ fn a_corrupt_number_of_lines_leaves_no_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_two_batches(one_link_config(dir.path()));
     spool
+        .store
         .db
         .execute("UPDATE batch SET lines = 65 WHERE id = 1", [])
         .unwrap();

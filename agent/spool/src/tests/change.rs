@@ -50,7 +50,10 @@ pub(super) fn run_change(spool: &mut Spool, change: SpoolChange) -> Vec<ChangedB
 /// Leases and confirms the whole backlog of a link. Returns the number of lines.
 fn drain_backlog(spool: &mut Spool, link: usize) -> usize {
     let mut lines = 0;
-    while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
+    while spool.store.backlog.links[link]
+        .leases
+        .has_leasable_batch(Lane::Backlog)
+    {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             lines += usize::try_from(lease.batch.line_count()).unwrap();
             finish_lease(spool, LinkIndex(link), lease.first, &DeliveryOutcome::Delivered);
@@ -119,7 +122,10 @@ fn batches_retried_by_a_command_are_sent_alone() {
     append_many(&mut spool, 0..3, 0);
 
     let lease = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().remove(0);
-    let rows = spool.links[0].leases.end_lease(lease_key(lease.first)).unwrap();
+    let rows = spool.store.backlog.links[0]
+        .leases
+        .end_lease(lease_key(lease.first))
+        .unwrap();
     assert_eq!(rows, row_ids(1..=3), "the batches were sent together");
     let rejection = DeliveryOutcome::SetAside("loop".to_owned());
     spool
@@ -153,7 +159,9 @@ fn only_links_that_the_spool_knows_can_be_changed() {
 fn batches_are_shown_by_their_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.links[0].leases.set_backoff_policy(BackoffPolicy::LINK);
+    spool.store.backlog.links[0]
+        .leases
+        .set_backoff_policy(BackoffPolicy::LINK);
 
     let append_and_lease = |spool: &mut Spool, number: usize| {
         append_many(spool, number..number + 1, 0);
@@ -163,10 +171,10 @@ fn batches_are_shown_by_their_state() {
     finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::SetAside("loop".to_owned()));
 
     let lease = append_and_lease(&mut spool, 1);
-    spool.links[0].leases.back_off(lease_key(lease.first));
+    spool.store.backlog.links[0].leases.back_off(lease_key(lease.first));
 
     let lease = append_and_lease(&mut spool, 2);
-    spool.release_leases(LINK, &[lease]);
+    spool.store.backlog.release_leases(LINK, &[lease]);
 
     let in_backoff = spool.batches_in_backoff();
     let export = |filter: StoredBatchFilter<'_>| export_lines(dir.path(), &filter);
@@ -222,7 +230,7 @@ async fn a_command_reaches_every_batch_that_is_not_in_flight() {
     for action in [SpoolChangeAction::Discard, SpoolChangeAction::MoveTo("archive".to_owned())] {
         let dir = tempfile::tempdir().unwrap();
         let spool = spool_with_interleaved_batches(two_link_config(dir.path()), 50);
-        spool.links[0]
+        spool.store.backlog.links[0]
             .leases
             .set_backoff_policy(BackoffPolicy { waits_when_idle: true, ..BackoffPolicy::LINK });
 
@@ -266,7 +274,7 @@ fn a_limit_drops_the_oldest_batch_although_it_was_read_ahead() {
 /// Takes all batches that are ready for the first link. Returns their first rows.
 pub(super) fn take_ready_rows(spool: &Spool) -> Vec<u64> {
     let mut first_rows = Vec::new();
-    while let Some((key, _)) = spool.links[0].leases.take_unpaced(Lane::Backlog) {
+    while let Some((key, _)) = spool.store.backlog.links[0].leases.take_unpaced(Lane::Backlog) {
         first_rows.push(key.0);
     }
     first_rows
@@ -278,11 +286,11 @@ pub(super) fn take_ready_rows(spool: &Spool) -> Vec<u64> {
 fn small_leases_are_read_ahead_by_the_thousand() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = spool_with_interleaved_batches(two_link_config(dir.path()), 30_000);
-    let leases = Arc::clone(&spool.links[0].leases);
+    let leases = Arc::clone(&spool.store.backlog.links[0].leases);
 
     let lease_all = |spool: &mut Spool| {
         let mut first_rows = Vec::new();
-        while spool.can_lease(LINK, Lane::Backlog) {
+        while spool.store.backlog.can_lease(LINK, Lane::Backlog) {
             spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
             let ready_rows = take_ready_rows(spool);
             let is_last_read = first_rows.len() + ready_rows.len() == 30_000;
@@ -308,7 +316,7 @@ fn small_leases_are_read_ahead_by_the_thousand() {
         Ok(())
     });
     result.unwrap();
-    assert_eq!(spool.links[0].leases.queued_row_count_if_known(), Some(0));
+    assert_eq!(spool.store.backlog.links[0].leases.queued_row_count_if_known(), Some(0));
 }
 
 const RING: &str = "graphite: { ring: [x:1, y:1, z:1], replicas: 2 }";
@@ -324,8 +332,15 @@ fn open_with_links(dir: &Path, links: &str) -> Spool {
 
 /// Appends a batch for the link `name` alone.
 fn append_to_link(spool: &mut Spool, name: &str, batch: RawBatch) {
-    let link = spool.config.links.iter().position(|link| link.name == name).unwrap();
+    let link = spool
+        .store
+        .config
+        .links
+        .iter()
+        .position(|link| link.name == name)
+        .unwrap();
     let set = spool
+        .store
         .config
         .link_sets
         .iter()
@@ -361,8 +376,8 @@ fn export_lines(dir: &Path, filter: &StoredBatchFilter<'_>) -> String {
 
 /// Checks that each link of `queue` has exactly the `lines` that would be routed to it as new metrics.
 fn assert_routing(spool: &Spool, queue: &str, lines: &str) {
-    for (index, link) in spool.config.links.iter().enumerate() {
-        if spool.config.queue_name(LinkIndex(index)) != queue {
+    for (index, link) in spool.store.config.links.iter().enumerate() {
+        if spool.store.config.queue_name(LinkIndex(index)) != queue {
             continue;
         }
 
@@ -459,6 +474,7 @@ fn a_request_moves_into_a_ring_and_a_corrupt_batch_is_a_loss() {
         append_to_link(&mut spool, "a", batch);
     }
     spool
+        .store
         .db
         .execute("UPDATE batch SET checksum = 0 WHERE id = 1", [])
         .unwrap();
@@ -476,7 +492,7 @@ fn a_shard_gets_no_copy_of_a_batch_that_it_has() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with_links(dir.path(), "{ to: a }, { graphite: { ring: [x:1] } }");
     // An earlier release lets a shard share batches with other links.
-    spool.config.link_sets[0].links = vec![LINK, LinkIndex(1)];
+    spool.store.config.link_sets[0].links = vec![LINK, LinkIndex(1)];
     append_many(&mut spool, 0..1, 0);
 
     run_change(&mut spool, move_command("a", "graphite"));
@@ -490,22 +506,23 @@ fn a_move_into_a_ring_makes_a_full_spool_drop_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with_links(dir.path(), "{ to: a }");
     let mut batches = (0..).map(super::faults::incompressible_lines);
-    while spool.budget.usage.pages_bytes + 100_000 < spool.budget.limits.full_at_bytes {
+    while spool.store.space.budget.usage.pages_bytes + 100_000 < spool.store.space.budget.limits.full_at_bytes
+    {
         append_to_link(&mut spool, "a", raw_batch(&batches.by_ref().take(4).collect::<String>()));
-        spool.refresh_usage();
+        spool.store.refresh_usage();
         run_background_work(&mut spool);
     }
 
     drop(spool);
     let mut spool = open_with_links(dir.path(), &format!("{{ {RING} }}"));
-    spool.budget.limits.when_full = OverflowPolicy::DropOldest;
+    spool.store.space.budget.limits.when_full = OverflowPolicy::DropOldest;
     let mut progress = spool.begin_change(move_command("a", "graphite")).unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
 
     let fresh_batch = raw_batch("a 1 1\n").seal(0);
     append_many(&mut spool, 0..2000, 0);
     spool.tick(clock_at(0), || false).unwrap();
-    assert!(spool.budget.excess_bytes() > 0);
+    assert!(spool.store.space.budget.excess_bytes() > 0);
 
     ingest(&mut spool, &fresh_batch);
     assert!(
@@ -525,20 +542,20 @@ fn a_move_into_a_ring_waits_before_a_shard_reaches_its_own_limit() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_with_links(dir.path(), "{ to: a }");
     let mut batches = (0..).map(super::faults::incompressible_lines);
-    while spool.budget.usage.pages_bytes < 2 * LIMIT_BYTES {
+    while spool.store.space.budget.usage.pages_bytes < 2 * LIMIT_BYTES {
         append_to_link(&mut spool, "a", raw_batch(&batches.by_ref().take(4).collect::<String>()));
-        spool.refresh_usage();
+        spool.store.refresh_usage();
     }
 
     drop(spool);
     let mut spool = open_with_links(dir.path(), &format!("{{ {RING} }}"));
-    for shard in &mut spool.config.links {
+    for shard in &mut spool.store.config.links {
         shard.max_size_bytes = Some(LIMIT_BYTES);
     }
 
     let mut progress = spool.begin_change(move_command("a", "graphite")).unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(0)).unwrap() {}
-    for set in 0..spool.config.link_sets.len() {
+    for set in 0..spool.store.config.link_sets.len() {
         ingest(&mut spool, &raw_batch("a 1 1\n").seal(set));
     }
 

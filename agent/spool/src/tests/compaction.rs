@@ -41,7 +41,7 @@ fn append_uncached(spool: &mut Spool, batches: impl IntoIterator<Item = SealedBa
 
 /// Appends batches for each set of links in turn.
 fn append_batches(spool: &mut Spool, numbers: Range<usize>) {
-    let sets = spool.config.link_sets.len();
+    let sets = spool.store.config.link_sets.len();
     append_uncached(spool, numbers.map(|number| raw_batch(&generate_batch(number)).seal(number % sets)));
 }
 
@@ -64,6 +64,7 @@ fn run_for_seconds(spool: &mut Spool, seconds: usize) {
 
 fn count_rows(spool: &Spool, rows: &str) -> usize {
     spool
+        .store
         .db
         .query_row(&format!("SELECT count(*) FROM {rows}"), [], |row| row.get(0))
         .unwrap()
@@ -81,7 +82,7 @@ fn line_count(amount: BatchTotals) -> usize {
 fn an_outage_of_ten_minutes_takes_few_bytes_per_metric() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    let file_bytes = |spool: &Spool| sqlite::page_counts(&spool.db).unwrap().0 * PAGE_BYTES;
+    let file_bytes = |spool: &Spool| sqlite::page_counts(&spool.store.db).unwrap().0 * PAGE_BYTES;
     let empty_bytes = file_bytes(&spool);
 
     for second in 0..600 {
@@ -108,6 +109,7 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     spool
+        .store
         .db
         .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
         .unwrap();
@@ -132,7 +134,7 @@ fn a_commit_of_a_trickle_has_four_pages_and_its_batch_survives_a_salvage() {
         spool.transact(commit).unwrap();
     }
 
-    assert_eq!(spool.disk.file.wal_bytes() / PAGE_BYTES, 4 * 20);
+    assert_eq!(spool.store.space.file.wal_bytes() / PAGE_BYTES, 4 * 20);
     assert_consistent(dir.path());
 
     begin_salvage(&mut spool);
@@ -189,13 +191,19 @@ fn a_compacted_batch_is_sent_as_before() {
 
     let peek_batch = |spool: &mut Spool| {
         let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-        spool.release_leases(LINK, &leases);
+        spool.store.backlog.release_leases(LINK, &leases);
         leases.into_iter().next().unwrap().batch
     };
     let mut reader = tables::bodies::BatchBodyReader::default();
     let mut read_bodies = |spool: &Spool| -> Vec<_> {
         (1..=4)
-            .map(|id| reader.read_by_id(&spool.db, BatchRowId(id)).unwrap().unwrap().bytes)
+            .map(|id| {
+                reader
+                    .read_by_id(&spool.store.db, BatchRowId(id))
+                    .unwrap()
+                    .unwrap()
+                    .bytes
+            })
             .collect()
     };
     let batch_before = peek_batch(&mut spool);
@@ -218,9 +226,10 @@ fn a_drain_decodes_each_block_once() {
 
     for link in 0..2 {
         let leases = spool.lease(LinkIndex(link), Lane::Backlog, 200_000).unwrap();
-        spool.release_leases(LinkIndex(link), &leases);
+        spool.store.backlog.release_leases(LinkIndex(link), &leases);
     }
     spool
+        .store
         .db
         .execute("DELETE FROM segment WHERE id % 1024 = 0", [])
         .unwrap();
@@ -243,15 +252,16 @@ fn a_repeatedly_released_batch_is_decoded_once() {
     lease(&mut spool, 6_000_000);
 
     for _ in 0..3 {
-        spool.release_leases(LINK, &rejected_leases);
+        spool.store.backlog.release_leases(LINK, &rejected_leases);
         rejected_leases = lease(&mut spool, 1);
         spool
+            .store
             .db
             .execute("DELETE FROM segment WHERE id % 1024 = 0", [])
             .unwrap();
         assert_eq!(rejected_leases[0].first.0, 1);
         assert!(!lease(&mut spool, 100_000).is_empty());
-        assert!(spool.in_memory.corrupt_batches.is_empty());
+        assert!(spool.store.backlog.corrupt_batches().is_empty());
     }
 }
 
@@ -346,8 +356,8 @@ fn check_drop_oldest(link: &str) {
         ingest(&mut spool, &sealed);
         run_for_seconds(&mut spool, 1);
 
-        let used_bytes = spool.usage().unwrap().pages_bytes;
-        let limits = spool.budget.limits;
+        let used_bytes = spool.store.usage().unwrap().pages_bytes;
+        let limits = spool.store.space.budget.limits;
         assert!(used_bytes + limits.normal_wal_bytes() < limits.max_size_bytes, "{used_bytes}");
         let has_dropped = spool.report().unwrap().links[0].dropped_lines() > 0;
         assert!(!has_dropped || used_bytes > limits.full_at_bytes / 10 * 8, "{used_bytes}");
@@ -362,22 +372,29 @@ fn check_drop_oldest(link: &str) {
 fn a_full_spool_has_space_before_a_whole_block_has_left() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted_spool(one_link_config(dir.path()), 1);
-    let SpoolUsage { pages_bytes, records_bytes, .. } = spool.budget.usage;
-    spool.budget.limits.full_at_bytes = pages_bytes - records_bytes - 1000;
-    spool.budget.limits.max_size_bytes = 7 * pages_bytes;
-    assert!(spool.is_full());
+    let SpoolUsage { pages_bytes, records_bytes, .. } = spool.store.space.budget.usage;
+    spool.store.space.budget.limits.full_at_bytes = pages_bytes - records_bytes - 1000;
+    spool.store.space.budget.limits.max_size_bytes = 7 * pages_bytes;
+    assert!(spool.store.space.is_full());
 
     spool
         .transact(|transaction| transaction.apply_outcome(LINK, row_ids(1..=20), &DeliveryOutcome::Delivered))
         .unwrap();
-    assert_eq!((spool.is_full(), spool.budget.usage.pages_bytes), (false, pages_bytes));
+    assert_eq!(
+        (spool.store.space.is_full(), spool.store.space.budget.usage.pages_bytes),
+        (false, pages_bytes)
+    );
 
-    let spent_bytes = spool.budget.usage.dead_bytes;
+    let spent_bytes = spool.store.space.budget.usage.dead_bytes;
     spool.reconfigure(one_link_config(dir.path()), &[]).unwrap();
-    assert_eq!(spool.usage().unwrap().dead_bytes, spent_bytes, "a reload or restart recomputes the space");
+    assert_eq!(
+        spool.store.usage().unwrap().dead_bytes,
+        spent_bytes,
+        "a reload or restart recomputes the space"
+    );
 
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
-    assert_eq!(spool.usage().unwrap().dead_bytes, 0);
+    assert_eq!(spool.store.usage().unwrap().dead_bytes, 0);
 }
 
 #[test]
@@ -406,7 +423,7 @@ fn a_few_set_aside_batches_do_not_keep_their_block() {
 fn a_replay_and_an_expansion_in_different_blocks_both_finish() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = compacted_spool(with_hold(one_link_config(dir.path())), 5);
-    spool.reconfigure(spool.config.clone(), &[]).unwrap();
+    spool.reconfigure(spool.store.config.clone(), &[]).unwrap();
     for round in 5..10 {
         append_batches(&mut spool, round * BATCHES_PER_ROUND..(round + 1) * BATCHES_PER_ROUND);
         spool.compact_all();
@@ -466,11 +483,12 @@ fn corrupt_columns_without_a_checksum_cost_nothing() {
     append_batches(&mut spool, 0..2 * BATCHES_PER_ROUND);
 
     spool
+        .store
         .db
         .execute("UPDATE batch SET raw_bytes = -raw_bytes WHERE id = 7", [])
         .unwrap();
     spool.compact_all();
-    spool.db.execute("UPDATE segment SET last = 3", []).unwrap();
+    spool.store.db.execute("UPDATE segment SET last = 3", []).unwrap();
 
     spool
         .transact(|transaction| transaction.apply_outcome(LINK, row_ids(1..=3), &DeliveryOutcome::Delivered))
@@ -484,7 +502,7 @@ fn without_space_nothing_is_compacted() {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     append_batches(&mut spool, 0..BATCHES_PER_ROUND);
 
-    spool.enter_disk_full_mode();
+    spool.store.space.enter_disk_full_mode(&spool.store.db);
     file::small_disk::SIZE.set(Some(0));
     spool.compact_all();
     assert_eq!(count_blocks(&spool), 0);
@@ -502,7 +520,7 @@ fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
 
     let failing_trigger =
         "CREATE TEMP TRIGGER fails BEFORE INSERT ON segment BEGIN SELECT raise(ABORT, 'no'); END";
-    spool.db.execute(failing_trigger, []).unwrap();
+    spool.store.db.execute(failing_trigger, []).unwrap();
     for ticks in 1.. {
         assert!(ticks <= 100, "the swap does not fail");
         let result = spool
@@ -513,7 +531,7 @@ fn a_swap_that_fails_changes_nothing_and_ends_its_block() {
         }
     }
 
-    spool.db.execute("DROP TRIGGER fails", []).unwrap();
+    spool.store.db.execute("DROP TRIGGER fails", []).unwrap();
     append_batches(&mut spool, 2 * BATCHES_PER_ROUND..3 * BATCHES_PER_ROUND);
     spool.compact_all();
     assert_eq!((count_blocks(&spool), count_rows(&spool, "body")), (2, BATCHES_PER_ROUND));
@@ -527,6 +545,7 @@ fn compaction_survives_a_kill_after_any_page() {
     let mut spool = compacted_spool(one_link_config(dir.path()), 1);
     append_batches(&mut spool, BATCHES_PER_ROUND..2 * BATCHES_PER_ROUND);
     spool
+        .store
         .db
         .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
         .unwrap();
@@ -551,6 +570,7 @@ fn a_corrupt_segment_is_a_loss_of_the_rest_of_its_block() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = compacted_spool(one_link_config(dir.path()), 4);
         spool
+            .store
             .db
             .execute(&format!("{damage} WHERE id % 1024 = 2"), [])
             .unwrap();
@@ -579,7 +599,7 @@ fn open_with_corrupt_page(file: &[u8], page: usize) -> (tempfile::TempDir, Spool
     fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
 
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(1_700_000_000_000)).unwrap();
-    if spool.table_cache.salvages.is_empty() {
+    if spool.store.table_cache.salvages.is_empty() {
         begin_salvage(&mut spool);
     }
     (dir, spool)
@@ -688,9 +708,9 @@ fn batches_are_compacted_after_a_salvage_without_readable_ids() {
     drop(spool);
 
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(1_800_000_000_000)).unwrap();
-    assert!(spool.table_cache.next_id > BatchRowId(1 << 40));
+    assert!(spool.store.table_cache.next_id > BatchRowId(1 << 40));
     // Skip the probing for ids, which takes thousands of slices in tests.
-    fs::remove_file(spool.table_cache.salvages[0].path()).unwrap();
+    fs::remove_file(spool.store.table_cache.salvages[0].path()).unwrap();
     finish_salvage(&mut spool);
 
     for round in 0..2 {

@@ -5,7 +5,8 @@ use topology::model::HoldRetention;
 use super::change::assert_consistent;
 use super::lanes::{send_lane, two_lane_config};
 use super::*;
-use crate::replay::late_data::Delay;
+use crate::replay::late_data::{Delay, request_correction};
+use crate::replay::run_replay_step;
 
 fn open_spool(dir: &Path) -> Spool {
     let mut config = two_lane_config(dir);
@@ -20,9 +21,9 @@ fn append_lines(spool: &mut Spool, lines: &str, accepted_at: WallTime) {
 
 fn append_backlog(spool: &mut Spool, lines: &str, accepted_at: WallTime) {
     append_lines(spool, lines, accepted_at);
-    spool.links[0]
+    spool.store.backlog.links[0]
         .leases
-        .advance_lane_border(spool.table_cache.next_id.previous());
+        .advance_lane_border(spool.store.table_cache.next_id.previous());
 }
 
 fn send_fresh(spool: &mut Spool, lines: &str) {
@@ -37,7 +38,7 @@ fn send_until_delivered(spool: &mut Spool, start: WallTime) -> String {
     for second in 0..1000 {
         let now = start + Duration::from_secs(second);
         lines += &send_lane(spool, Lane::Backlog, now);
-        spool.refresh_usage();
+        spool.store.refresh_usage();
         spool.tick(clock_at(now.0), || false).unwrap();
         while spool.run_background_step(now).unwrap() {}
 
@@ -96,7 +97,7 @@ async fn a_line_that_overtakes_the_correction_is_corrected_too() {
     send_fresh(&mut spool, "total 250 0\n");
     send_lane(&mut spool, Lane::Backlog, WallTime(0));
     for ms in [0, 60_000] {
-        while spool.run_replay_step(WallTime(ms)).unwrap() {}
+        while run_replay_step(&mut spool.store, WallTime(ms)).unwrap() {}
     }
 
     send_fresh(&mut spool, "total 300 0\n");
@@ -119,7 +120,11 @@ async fn the_older_part_of_a_backlog_does_not_leave_an_older_value() {
     append_backlog(&mut spool, "total 100 1\n", hours(0));
     append_backlog(&mut spool, "total 250 1\n", hours(2));
 
-    spool.postpone_batches_older_than_a_day(hours(25)).unwrap();
+    spool
+        .store
+        .backlog
+        .postpone_batches_older_than_a_day(&spool.store.db, &spool.store.config, hours(25))
+        .unwrap();
     assert_eq!(send_until_delivered(&mut spool, hours(25)), "total 250 1\ntotal 100 1\ntotal 250 1\n");
 }
 
@@ -145,7 +150,7 @@ async fn a_correction_needs_no_late_batch_that_a_full_spool_has_evicted() {
 async fn the_size_limit_of_hold_evicts_no_line_that_has_overtaken_the_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_spool(dir.path());
-    spool.config.links[0].hold =
+    spool.store.config.links[0].hold =
         Some(HoldRetention { time: Duration::from_secs(1), max_size_bytes: Some(1) });
 
     append_backlog(&mut spool, "total 100 0\n", WallTime(0));
@@ -160,19 +165,17 @@ async fn a_correction_starts_although_the_readers_stay_slow() {
     let mut in_flight = Vec::new();
 
     for second in 0..100 {
-        let (now, batch) = (WallTime(1000 * second), spool.table_cache.next_id);
+        let (now, batch) = (WallTime(1000 * second), spool.store.table_cache.next_id);
         append_lines(&mut spool, &format!("series.{second} 1 1\n"), now);
         in_flight.extend(spool.lease(LINK, Lane::Fresh, 1).unwrap());
-        spool
-            .request_correction(LINK, vec![batch..=batch], Delay::SlowReader)
-            .unwrap();
+        request_correction(&mut spool.store, LINK, vec![batch..=batch], Delay::SlowReader).unwrap();
 
         if in_flight.len() > 5 {
             finish_lease(&mut spool, LINK, in_flight.remove(0).first, &DeliveryOutcome::Delivered);
         }
-        while spool.run_replay_step(now).unwrap() {}
+        while run_replay_step(&mut spool.store, now).unwrap() {}
     }
-    assert_eq!(spool.in_memory.replays.unsettled_since(spool.links[0].id), Some(WallTime(90_000)));
+    assert_eq!(spool.store.replays.unsettled_since(spool.store.backlog.links[0].id), Some(WallTime(90_000)));
 }
 
 /// 0.7.0 has deleted the batches of these lines. The queued line for `b` is newer than the stored one.
@@ -205,7 +208,13 @@ fn a_clock_that_steps_back_does_not_shorten_the_time_span_of_a_backlog() {
             append_backlog(&mut spool, "a 1 1\n", WallTime(1000 * clock));
         }
 
-        let span = spool.measure_backlog(LINK, 201).unwrap().accepted_within.unwrap();
+        let span = spool
+            .store
+            .backlog
+            .measure_backlog(&spool.store.db, LINK, 201)
+            .unwrap()
+            .accepted_within
+            .unwrap();
         assert!(span.as_secs() >= 195, "{span:?} after a step of {step_seconds} s");
         assert!(step_seconds > 0 || span.as_secs() == 200, "{span:?}");
     }

@@ -19,6 +19,7 @@ fn append_dead_letters(spool: &mut Spool, dead_letters: Vec<NewDeadLetter>) {
 fn stored_rows_and_bytes(spool: &Spool) -> (i64, i64) {
     let sql = "SELECT count(*), sum(length(line)) FROM reject";
     spool
+        .store
         .db
         .query_row(sql, [], |row| Ok((row.get(0)?, row.get(1)?)))
         .unwrap()
@@ -38,7 +39,7 @@ fn dead_letters_never_fill_the_spool() {
         append_dead_letters(&mut spool, (0..100).map(|_| dead_letter("a", 4000)).collect());
     }
 
-    assert!(!spool.is_full());
+    assert!(!spool.store.space.is_full());
     let (rows, bytes) = stored_rows_and_bytes(&spool);
     assert_eq!((rows, bytes), (524, 524 * 4000), "the most that fit into 2 MiB");
     let report = spool.report().unwrap();

@@ -19,7 +19,10 @@ async fn batches_behind_many_leased_ones_expire() {
     spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     append_many(&mut spool, 450..460, 0);
 
-    spool.drop_expired(clock_at(2 * MINUTE_MS)).unwrap();
+    spool
+        .expiry
+        .drop_expired(&mut spool.store, clock_at(2 * MINUTE_MS))
+        .unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 450);
 }
 
@@ -31,13 +34,16 @@ fn later_batches_expire_although_the_clock_jumped_before_them() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config.clone(), WallTime(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
-    tables::owner::record_clock_jump(&spool.db, BatchRowId(5)).unwrap();
+    tables::owner::record_clock_jump(&spool.store.db, BatchRowId(5)).unwrap();
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
     drop(spool);
 
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
     append_many(&mut spool, 0..3, 0);
-    spool.drop_expired(clock_at(2 * MINUTE_MS)).unwrap();
+    spool
+        .expiry
+        .drop_expired(&mut spool.store, clock_at(2 * MINUTE_MS))
+        .unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 0);
 }
 
@@ -63,7 +69,10 @@ fn count_unexpired_batches(batches: &[(i64, i64)]) -> i64 {
 
     let mut spool = Spool::open(config, WallTime(100 * MINUTE_MS)).unwrap();
     for _ in 0..20 {
-        spool.drop_expired(clock_at(100 * MINUTE_MS)).unwrap();
+        spool
+            .expiry
+            .drop_expired(&mut spool.store, clock_at(100 * MINUTE_MS))
+            .unwrap();
     }
     spool.report().unwrap().links[0].backlog.batches
 }
@@ -97,7 +106,7 @@ async fn an_expired_batch_does_not_leave_before_the_sweep_finds_it() {
 
     assert_eq!(take_ready_rows(&spool), [5]);
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 4);
-    assert!(spool.in_memory.dropped_while_leased.is_empty());
+    assert!(spool.store.backlog.dropped_while_leased().is_empty());
 }
 
 #[test]
@@ -109,7 +118,10 @@ fn a_batch_expires_although_it_was_read_ahead() {
     append_many(&mut spool, 0..10, 0);
     spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
 
-    spool.drop_expired(clock_at(2 * MINUTE_MS)).unwrap();
+    spool
+        .expiry
+        .drop_expired(&mut spool.store, clock_at(2 * MINUTE_MS))
+        .unwrap();
 
     assert_eq!(spool.report().unwrap().links[0].dropped(DropReason::Expired).lines, 10);
     assert!(take_ready_rows(&spool).is_empty());
@@ -122,9 +134,12 @@ fn batches_from_before_a_clock_jump_do_not_expire_after_a_salvage() {
     config.links[0].max_age = Some(Duration::from_secs(60));
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
     append_many(&mut spool, 0..5, 0);
-    tables::owner::record_clock_jump(&spool.db, BatchRowId(3)).unwrap();
+    tables::owner::record_clock_jump(&spool.store.db, BatchRowId(3)).unwrap();
 
     replace_and_salvage(&mut spool);
-    spool.drop_expired(clock_at(2 * MINUTE_MS)).unwrap();
+    spool
+        .expiry
+        .drop_expired(&mut spool.store, clock_at(2 * MINUTE_MS))
+        .unwrap();
     assert_eq!(spool.report().unwrap().links[0].backlog.batches, 3);
 }

@@ -33,6 +33,7 @@ fn every_commit_is_fsynced() {
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     let pragma = |name| {
         spool
+            .store
             .db
             .pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0))
             .unwrap()
@@ -234,6 +235,7 @@ fn accepted_lines(spool: &Spool, link: &str) -> i64 {
     let sql =
         "SELECT sum(lines) FROM tally JOIN link ON link.id = link WHERE name = ?1 AND reason = 'accepted'";
     spool
+        .store
         .db
         .query_row(sql, [link], |row| row.get::<_, Option<i64>>(0))
         .unwrap()
@@ -246,7 +248,7 @@ fn a_batch_lost_to_a_corrupt_file_counts_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
     create_spool_with_history(dir.path());
     let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
-    spool.db.execute("DELETE FROM body WHERE id = 10", []).unwrap();
+    spool.store.db.execute("DELETE FROM body WHERE id = 10", []).unwrap();
     let before = spool.report().unwrap();
 
     replace_and_salvage(&mut spool);
@@ -271,10 +273,10 @@ fn a_salvage_skips_large_gaps_between_ids() {
         append_text(&mut spool, &format!("m{number} 1 1\n"));
     }
 
-    spool.db.pragma_update(None, "foreign_keys", false).unwrap();
+    spool.store.db.pragma_update(None, "foreign_keys", false).unwrap();
     for (table, column) in [("body", "id"), ("batch", "id"), ("delivery", "batch")] {
         let sql = format!("UPDATE {table} SET {column} = 1 << 60 WHERE {column} = 2");
-        assert_eq!(spool.db.execute(&sql, []).unwrap(), 1);
+        assert_eq!(spool.store.db.execute(&sql, []).unwrap(), 1);
     }
 
     replace_and_salvage(&mut spool);
@@ -284,11 +286,12 @@ fn a_salvage_skips_large_gaps_between_ids() {
 /// Overwrites the root page of a table while the spool stays open.
 pub(super) fn corrupt_table(spool: &Spool, dir: &Path, table: &str) {
     spool
+        .store
         .db
         .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
         .unwrap();
     let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
-    let root_page: u64 = spool.db.query_row(sql, [table], |row| row.get(0)).unwrap();
+    let root_page: u64 = spool.store.db.query_row(sql, [table], |row| row.get(0)).unwrap();
 
     let file = fs::OpenOptions::new().write(true).open(dir.join("spool.db")).unwrap();
     file.write_all_at(&[0xa5; 4096], (root_page - 1) * 4096).unwrap();
@@ -318,7 +321,10 @@ fn after_a_salvage_requeued_batches_are_leased_again() {
 
     let mut lease_all_rows = |link: usize| {
         let mut rows = Vec::new();
-        while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
+        while spool.store.backlog.links[link]
+            .leases
+            .has_leasable_batch(Lane::Backlog)
+        {
             for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
                 rows.extend(lease.first.0..=lease.last.0);
             }
@@ -328,10 +334,10 @@ fn after_a_salvage_requeued_batches_are_leased_again() {
     assert_eq!(lease_all_rows(0), [1, 3, 4]);
     assert_eq!(lease_all_rows(1), [1, 2, 3, 4]);
 
-    spool.release_leases(LINK, &in_flight);
+    spool.store.backlog.release_leases(LINK, &in_flight);
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
     assert_eq!((leases.len(), leases[0].first.0, leases[0].last.0), (1, 2, 2));
-    assert!(!spool.links[0].leases.has_leasable_batch(Lane::Backlog));
+    assert!(!spool.store.backlog.links[0].leases.has_leasable_batch(Lane::Backlog));
 }
 
 /// An outcome may still be on its way to the spool thread while the file is replaced, or while a limit drops
@@ -342,7 +348,10 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     append_text(&mut spool, "a 1 1\n");
     let leases = spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap();
-    let rows = spool.links[0].leases.end_lease(lease_key(leases[0].first)).unwrap();
+    let rows = spool.store.backlog.links[0]
+        .leases
+        .end_lease(lease_key(leases[0].first))
+        .unwrap();
 
     replace_and_salvage(&mut spool);
     assert_eq!(spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(), 0);
@@ -363,7 +372,7 @@ fn a_confirmed_batch_is_neither_leased_nor_dropped_before_the_outcome_is_written
 /// Drains the first link to the end and returns the lines that it got.
 async fn drain_first_link(handle: &SpoolHandle) -> String {
     while handle
-        .run_on_thread(|spool| !spool.table_cache.salvages.is_empty())
+        .run_on_thread(|spool| !spool.store.table_cache.salvages.is_empty())
         .await
         .unwrap()
     {}
@@ -420,6 +429,7 @@ fn incorrect_counters_are_found() {
     assert_eq!(verify(), [""; 0]);
 
     spool
+        .store
         .db
         .execute("UPDATE tally SET lines = 7 WHERE reason = 'backlog'", [])
         .unwrap();
@@ -441,7 +451,7 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
 
     let mut number = 0;
-    while !spool.is_full() {
+    while !spool.store.space.is_full() {
         append_text(&mut spool, &incompressible_lines(number));
         number += 1;
         assert!(number < 10_000, "the spool never fills up");
@@ -456,7 +466,7 @@ fn a_spool_at_its_limit_rejects_until_it_is_drained() {
             finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::Delivered);
         }
     }
-    assert!(!spool.is_full());
+    assert!(!spool.store.space.is_full());
     assert_eq!(spool.report().unwrap().links[0].backlog, Default::default());
 }
 
@@ -474,7 +484,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
     for number in 0..1000 {
         let sealed = raw_batch(&incompressible_lines(number)).seal(0);
         ingest(&mut spool, &sealed);
-        assert!(spool.usage().unwrap().pages_bytes < 4 << 20);
+        assert!(spool.store.usage().unwrap().pages_bytes < 4 << 20);
     }
 
     let report = spool.report().unwrap();
@@ -485,7 +495,7 @@ fn drop_oldest_drops_and_counts_the_oldest_batch_without_a_lease() {
         link.backlog.lines + link.dropped(DropReason::SpoolLimit).lines,
         "the counters balance"
     );
-    assert!(!spool.is_full());
+    assert!(!spool.store.space.is_full());
 
     // The leased batch is still there, and its receipt counts.
     finish_lease(&mut spool, LINK, leases[0].first, &DeliveryOutcome::Delivered);
@@ -528,12 +538,15 @@ fn a_failed_transaction_changes_nothing_in_memory() {
         Err::<(), _>(rusqlite::Error::QueryReturnedNoRows)
     });
     assert!(result.is_err());
-    assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+    assert_eq!(spool.store.backlog.dropped_while_leased().len(), 0);
 
     spool
         .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
         .unwrap();
-    let rows = spool.links[0].leases.end_lease(lease_key(leases[0].first)).unwrap();
+    let rows = spool.store.backlog.links[0]
+        .leases
+        .end_lease(lease_key(leases[0].first))
+        .unwrap();
     let outcome = DeliveryOutcome::Delivered;
     let result = spool.transact(|transaction| {
         transaction.apply_outcome(LINK, rows.clone(), &outcome)?;
@@ -545,7 +558,7 @@ fn a_failed_transaction_changes_nothing_in_memory() {
         .transact(|transaction| transaction.apply_outcome(LINK, rows, &outcome))
         .unwrap();
     assert_eq!(spool.report().unwrap().links[0].delivered.lines, 1);
-    assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+    assert_eq!(spool.store.backlog.dropped_while_leased().len(), 0);
 }
 
 #[test]
@@ -560,18 +573,18 @@ fn a_batch_dropped_while_leased_is_forgotten_on_release() {
         .transact(|transaction| transaction.drop_oldest(1, WallTime(0)))
         .unwrap();
     assert_eq!(
-        spool.in_memory.dropped_while_leased.len(),
+        spool.store.backlog.dropped_while_leased().len(),
         1,
         "a receipt for the dropped batch may still come"
     );
 
-    spool.release_leases(LINK, &leases);
+    spool.store.backlog.release_leases(LINK, &leases);
     assert_eq!(
         spool.lease(LINK, Lane::Backlog, usize::MAX).unwrap().len(),
         1,
         "only the other batch is leased"
     );
-    assert_eq!(spool.in_memory.dropped_while_leased.len(), 0);
+    assert_eq!(spool.store.backlog.dropped_while_leased().len(), 0);
     let report = spool.report().unwrap();
     assert_eq!(
         (report.links[0].dropped(DropReason::SpoolLimit).lines, report.links[0].backlog.lines),

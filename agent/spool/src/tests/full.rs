@@ -6,16 +6,17 @@ use crate::tests::faults::{append_text, incompressible_lines};
 /// Stops the file from growing, as a full disk does.
 fn forbid_file_growth(spool: &Spool) {
     let pages: i64 = spool
+        .store
         .db
         .pragma_query_value(None, "page_count", |row| row.get(0))
         .unwrap();
-    spool.db.pragma_update(None, "max_page_count", pages).unwrap();
+    spool.store.db.pragma_update(None, "max_page_count", pages).unwrap();
 }
 
 /// Lets the file grow again. The disk itself was never full.
 async fn allow_file_growth(handle: &SpoolHandle) {
     let result = handle
-        .run_on_thread(|spool| spool.db.pragma_update(None, "max_page_count", 1 << 20))
+        .run_on_thread(|spool| spool.store.db.pragma_update(None, "max_page_count", 1 << 20))
         .await
         .unwrap();
     result.unwrap();
@@ -132,7 +133,7 @@ fn fill_loss_list(spool: &Spool) {
     let sql = "INSERT INTO loss (link, reason, began_ms, ended_ms, batches, lines, accepted_first_ms, accepted_last_ms)
                  VALUES (1, hex(zeroblob(?1)), 0, 0, 0, 0, 0, 0)";
     for bytes in [500, 50, 1] {
-        while spool.db.execute(sql, [bytes]).is_ok() {}
+        while spool.store.db.execute(sql, [bytes]).is_ok() {}
     }
 }
 
@@ -206,11 +207,11 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
 
     for number in 0.. {
         append_text(&mut spool, &incompressible_lines(number));
-        let id = spool.table_cache.next_id.previous();
+        let id = spool.store.table_cache.next_id.previous();
         spool
             .transact(|transaction| transaction.apply_outcome(LINK, id..=id, &DeliveryOutcome::Delivered))
             .unwrap();
-        if spool.is_full() {
+        if spool.store.space.is_full() {
             break;
         }
     }
@@ -219,12 +220,12 @@ fn a_spool_that_is_full_only_of_its_wal_truncates_it() {
     for _ in 0..2 {
         spool.tick(clock_at(0), || false).unwrap();
     }
-    assert!(spool.is_full(), "the log stays while a reader needs it");
+    assert!(spool.store.space.is_full(), "the log stays while a reader needs it");
     assert!(spool.report().unwrap().is_wal_oversized());
 
     drop(snapshot);
     spool.tick(clock_at(0), || false).unwrap();
-    assert!(!spool.is_full());
+    assert!(!spool.store.space.is_full());
 }
 
 /// The WAL grows while a reader has the file open. Dropping batches would not shrink it.
@@ -245,7 +246,7 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
 
     for number in 0..2000 {
         let sealed = raw_batch(&incompressible_lines(number)).seal(0);
-        let id = spool.table_cache.next_id;
+        let id = spool.store.table_cache.next_id;
         let result = spool.transact(|transaction| {
             transaction.append(&sealed)?;
             if id.0 > BACKLOG {
@@ -256,20 +257,21 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
         result.unwrap();
 
         run_background_work(&mut spool);
-        if spool.is_full() {
+        if spool.store.space.is_full() {
             break;
         }
     }
 
-    assert!(spool.is_full());
+    assert!(spool.store.space.is_full());
     let link = &spool.report().unwrap().links[0];
     assert_eq!((link.backlog.batches, link.dropped_lines()), (BACKLOG, 0));
 
     spool.tick(clock_at(0), || false).unwrap();
-    assert!(spool.is_full());
+    assert!(spool.store.space.is_full());
     assert!(
         spool
-            .disk
+            .store
+            .space
             .reader_warnings
             .record_recovery(tokio::time::Instant::now())
             .is_some()
@@ -277,7 +279,7 @@ fn a_reader_of_the_file_causes_rejections_and_no_drops() {
 
     drop(snapshot);
     spool.tick(clock_at(0), || false).unwrap();
-    assert!(!spool.is_full());
+    assert!(!spool.store.space.is_full());
 }
 
 #[test]
@@ -308,10 +310,10 @@ async fn confirmations_cause_no_drops() {
         append_text(&mut spool, &incompressible_lines(seed));
     }
 
-    let config = spool.config.clone();
+    let config = spool.store.config.clone();
     drop(spool);
     let spool = Spool::open(config, WallTime(0)).unwrap();
-    assert!(spool.budget.excess_bytes() > 0, "the appends exceeded the limit");
+    assert!(spool.store.space.budget.excess_bytes() > 0, "the appends exceeded the limit");
 
     with_spool_thread(spool, async |handle| {
         let lease = SpoolSource::new(handle.clone(), LINK, Lane::Backlog)
@@ -380,14 +382,23 @@ fn a_full_disk_gets_the_pages_that_the_file_has_returned() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(faults::two_link_config(dir.path()), WallTime(0)).unwrap();
     spool
+        .store
         .db
         .execute_batch("CREATE TABLE drained AS SELECT zeroblob(1000000)")
         .unwrap();
-    spool.enter_disk_full_mode();
-    assert!(spool.disk.file.database_bytes() > 1_000_000);
+    spool.store.space.enter_disk_full_mode(&spool.store.db);
+    assert!(spool.store.space.file.database_bytes() > 1_000_000);
 
-    spool.db.execute_batch("DROP TABLE drained").unwrap();
-    spool.db.pragma_query(None, "incremental_vacuum", |_| Ok(())).unwrap();
-    spool.resume_if_disk_has_space().unwrap();
-    assert!(spool.disk.file.database_bytes() < 500_000);
+    spool.store.db.execute_batch("DROP TABLE drained").unwrap();
+    spool
+        .store
+        .db
+        .pragma_query(None, "incremental_vacuum", |_| Ok(()))
+        .unwrap();
+    spool
+        .store
+        .space
+        .resume_if_disk_has_space(&mut spool.store.db)
+        .unwrap();
+    assert!(spool.store.space.file.database_bytes() < 500_000);
 }

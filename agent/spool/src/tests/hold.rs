@@ -7,6 +7,7 @@ use topology::model::HoldRetention;
 use super::change::{append_many, assert_consistent, run_change};
 use super::faults::{append_text, incompressible_lines, two_link_config};
 use super::*;
+use crate::replay::run_replay_step;
 
 const HOUR_MS: i64 = 3600 * 1000;
 
@@ -19,10 +20,13 @@ pub(super) fn with_hold(mut config: SpoolConfig) -> SpoolConfig {
 /// Leases everything queued in a lane and returns its lines. The next hop confirms it at `at_ms`.
 pub(super) fn deliver_all(spool: &mut Spool, link: usize, lane: Lane, at_ms: i64) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_leasable_batch(lane) {
+    while spool.store.backlog.links[link].leases.has_leasable_batch(lane) {
         for lease in spool.lease(LinkIndex(link), lane, usize::MAX).unwrap() {
             lease.batch.append_lines(&mut lines).unwrap();
-            let rows = spool.links[link].leases.end_lease(lease_key(lease.first)).unwrap();
+            let rows = spool.store.backlog.links[link]
+                .leases
+                .end_lease(lease_key(lease.first))
+                .unwrap();
             let result = spool.transact(|transaction| {
                 transaction.record_confirmation_time(LinkIndex(link), WallTime(at_ms))?;
                 transaction.apply_outcome(LinkIndex(link), rows, &DeliveryOutcome::Delivered)
@@ -49,7 +53,7 @@ pub(super) fn deliver_replays(spool: &mut Spool, link: usize, at_ms: i64) -> Str
 /// Queues `lines` for the first link, as a replay does.
 pub(super) fn append_replay_copy(spool: &mut Spool, lines: &str) {
     let copy = tables::held::ReplayCopy { hops: None, content: lines.into() };
-    let mut sequence = transaction::ReplaySeqAllocator::for_database(&spool.db, None).unwrap();
+    let mut sequence = transaction::ReplaySeqAllocator::for_database(&spool.store.db, None).unwrap();
     spool
         .transact(|transaction| {
             transaction.append_replay_copy(LINK, &copy, BatchRowId::FIRST, &mut sequence, WallTime(0))
@@ -108,11 +112,11 @@ fn a_replay_sends_again_what_was_confirmed_in_that_time() {
     let first = spool.lease(LINK, Lane::Backlog, 1).unwrap().remove(0);
     let origin = first.batch.origin.clone().unwrap();
     assert!(
-        origin.epoch != spool.table_cache.epoch && first.batch.parts[0].seq == 1,
+        origin.epoch != spool.store.table_cache.epoch && first.batch.parts[0].seq == 1,
         "the next hop must not know the number"
     );
 
-    spool.release_leases(LINK, &[first]);
+    spool.store.backlog.release_leases(LINK, &[first]);
     let lines = deliver_replays(&mut spool, 0, HOUR_MS);
     assert_eq!(lines, (10..20).map(|number| format!("m{number} 1 1\n")).collect::<String>());
     assert_eq!(line_counts(&spool, 0), [30, 0, 40]);
@@ -138,7 +142,7 @@ fn an_interrupted_replay_continues_after_a_restart() {
     deliver_all(&mut spool, 0, Lane::Backlog, 1000);
 
     run_replay(&mut spool, 0..=1000, None);
-    assert!(spool.run_replay_step(WallTime(0)).unwrap());
+    assert!(run_replay_step(&mut spool.store, WallTime(0)).unwrap());
     drop(spool);
     let mut spool = Spool::open(with_hold(one_link_config(dir.path())), WallTime(0)).unwrap();
     assert_eq!(line_counts(&spool, 0), [450, 450, 450]);
@@ -182,7 +186,7 @@ fn a_batch_that_another_link_needs_keeps_its_number_there() {
         .lease(LinkIndex(1), Lane::Backlog, usize::MAX)
         .unwrap()
         .remove(0);
-    assert_eq!(other.batch.origin.unwrap().epoch, spool.table_cache.epoch);
+    assert_eq!(other.batch.origin.unwrap().epoch, spool.store.table_cache.epoch);
     assert_eq!(deliver_replays(&mut spool, 0, 0), "m0 1 1\nm1 1 1\nm2 1 1\n");
     assert_eq!(spool.report().unwrap().accepted.lines, 3, "a replay brings nothing new into the node");
 
@@ -207,7 +211,10 @@ fn replayed_batches_do_not_expire() {
         .unwrap();
     while spool.apply_change_slice(&mut progress, WallTime(HOUR_MS)).unwrap() {}
     run_background_work(&mut spool);
-    spool.drop_expired(clock_at(2 * HOUR_MS)).unwrap();
+    spool
+        .expiry
+        .drop_expired(&mut spool.store, clock_at(2 * HOUR_MS))
+        .unwrap();
 
     assert_eq!(line_counts(&spool, 0), [5, 5, 5]);
 }
@@ -281,7 +288,7 @@ fn replayed_batches_go_in_the_backlog_lane() {
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
     append_many(&mut spool, 0..6, 0);
     deliver_all(&mut spool, 0, Lane::Fresh, 0);
-    spool.links[0].leases.advance_lane_border(BatchRowId(3));
+    spool.store.backlog.links[0].leases.advance_lane_border(BatchRowId(3));
 
     run_replay(&mut spool, 0..=0, None);
     run_background_work(&mut spool);
@@ -306,7 +313,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
         spool.report().unwrap().links[0].held
     };
 
-    spool.refresh_usage();
+    spool.store.refresh_usage();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 3);
     let two_batches = held_after_maintenance(&mut spool, HOUR_MS + 1);
     assert_eq!(two_batches.batches, 2);
@@ -324,7 +331,7 @@ fn held_batches_are_deleted_by_age_and_by_size() {
     config.links[0].hold = None;
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
     assert_eq!(held_after_maintenance(&mut spool, HOUR_MS).batches, 0, "without `hold`, all go");
-    assert_eq!(tables::batches::last_batch_id(&spool.db).unwrap(), BatchRowId::NONE);
+    assert_eq!(tables::batches::last_batch_id(&spool.store.db).unwrap(), BatchRowId::NONE);
 }
 
 /// Regardless of `when_full`, held batches are evicted before anything is rejected or dropped.
@@ -397,11 +404,11 @@ fn a_full_disk_gets_the_space_of_held_batches() {
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
     append_many(&mut spool, 5..7, 0);
 
-    spool.refresh_usage();
+    spool.store.refresh_usage();
     run_maintenance(&mut spool, clock_at(0));
     assert_eq!(line_counts(&spool, 0), [5, 2, 5]);
 
-    spool.budget.is_disk_full = true;
+    spool.store.space.budget.is_disk_full = true;
     run_background_work(&mut spool);
     assert_eq!(line_counts(&spool, 0), [0, 2, 5]);
 }
@@ -478,6 +485,7 @@ fn a_command_does_not_treat_a_spool_larger_than_its_reserve_as_full() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     spool
+        .store
         .db
         .execute("INSERT INTO body VALUES (1, zeroblob(1024 * 1024))", [])
         .unwrap();

@@ -13,6 +13,7 @@ use super::faults::{append_text, two_link_config};
 use super::hold::{append_replay_copy, with_hold};
 use super::peer_batches::peer_batch;
 use super::*;
+use crate::replay::late_data::note_backlog_in_flight;
 
 pub(super) fn two_lane_config(dir: &Path) -> SpoolConfig {
     let mut config = one_link_config(dir);
@@ -35,14 +36,14 @@ fn lease_from_lane(spool: &mut Spool, lane: Lane, max_bytes: usize) -> Vec<Lease
 /// Delivers a lane as a source does, through the read-ahead buffer.
 pub(super) fn send_lane(spool: &mut Spool, lane: Lane, now: WallTime) -> String {
     let mut sent = String::new();
-    while spool.links[0].leases.has_unsent(lane) {
+    while spool.store.backlog.links[0].leases.has_unsent(lane) {
         let batches = lease_from_lane(spool, lane, 4000);
-        spool.links[0].leases.buffer_read_ahead(lane, batches);
+        spool.store.backlog.links[0].leases.buffer_read_ahead(lane, batches);
 
-        if let Some((key, batch)) = spool.links[0].leases.take_unpaced(lane) {
+        if let Some((key, batch)) = spool.store.backlog.links[0].leases.take_unpaced(lane) {
             sent += &batch_text(&batch);
-            let rows = spool.links[0].leases.end_lease(key).unwrap();
-            spool.note_backlog_in_flight().unwrap();
+            let rows = spool.store.backlog.links[0].leases.end_lease(key).unwrap();
+            note_backlog_in_flight(&mut spool.store).unwrap();
             let result = spool.transact(|transaction| {
                 transaction.record_confirmation_time(LINK, now)?;
                 transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered)
@@ -75,13 +76,15 @@ async fn a_backlog_that_is_older_than_a_day_starts_just_inside_that_day() {
             let sealed = RawBatch { accepted_at, ..raw_batch(&metric_line(minute)) }.seal(0);
             spool.transact(|transaction| transaction.append(&sealed)).unwrap();
         }
-        spool.links[0]
+        spool.store.backlog.links[0]
             .leases
-            .advance_lane_border(spool.table_cache.next_id.previous());
+            .advance_lane_border(spool.store.table_cache.next_id.previous());
 
         // The oldest batches were read when the outage began.
         let first_batches = lease_from_lane(&mut spool, Lane::Backlog, 2000);
-        spool.links[0].leases.buffer_read_ahead(Lane::Backlog, first_batches);
+        spool.store.backlog.links[0]
+            .leases
+            .buffer_read_ahead(Lane::Backlog, first_batches);
 
         let now = WallTime(MINUTE_MS * i64::try_from(outage_minutes).unwrap());
         if is_slow {
@@ -90,11 +93,15 @@ async fn a_backlog_that_is_older_than_a_day_starts_just_inside_that_day() {
                 floor: 0.01,
                 ..PaceSettings::default()
             };
-            let mut pacer = spool.links[0].leases.pacer.lock();
+            let mut pacer = spool.store.backlog.links[0].leases.pacer.lock();
             *pacer = CatchUpPacer::default();
             pacer.configure(settings);
         }
-        spool.postpone_batches_older_than_a_day(now).unwrap();
+        spool
+            .store
+            .backlog
+            .postpone_batches_older_than_a_day(&spool.store.db, &spool.store.config, now)
+            .unwrap();
         let sent = send_lane(&mut spool, Lane::Backlog, now);
 
         let (older, recent) = minutes.split_at(first_sent / 5);
@@ -112,7 +119,7 @@ async fn a_backlog_that_is_older_than_a_day_starts_just_inside_that_day() {
 
 fn lease_all_lines(spool: &mut Spool, lane: Lane) -> String {
     let mut lines = String::new();
-    while spool.links[0].leases.has_leasable_batch(lane) {
+    while spool.store.backlog.links[0].leases.has_leasable_batch(lane) {
         for lease in lease_from_lane(spool, lane, usize::MAX) {
             lines += &batch_text(&lease.batch);
         }
@@ -131,7 +138,7 @@ fn a_batch_is_backlog_after_a_restart_and_once_it_is_old() {
     for number in 2..=5 {
         append_text(&mut spool, &metric_line(number));
     }
-    spool.links[0].leases.advance_lane_border(BatchRowId(3));
+    spool.store.backlog.links[0].leases.advance_lane_border(BatchRowId(3));
 
     assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(4) + &metric_line(5));
     assert_eq!(
@@ -167,8 +174,8 @@ fn in_strict_order_nothing_waits_in_the_fresh_lane() {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     append_text(&mut spool, &metric_line(1));
 
-    assert!(!spool.can_lease(LINK, Lane::Fresh));
-    assert!(spool.can_lease(LINK, Lane::Backlog));
+    assert!(!spool.store.backlog.can_lease(LINK, Lane::Fresh));
+    assert!(spool.store.backlog.can_lease(LINK, Lane::Backlog));
 }
 
 /// Prometheus rejects out-of-order samples.
@@ -249,7 +256,7 @@ fn the_report_knows_how_old_the_oldest_fresh_batch_is() {
     lease_from_lane(&mut spool, Lane::Fresh, 1);
     assert!(has_fresh(&spool), "a batch in flight has not arrived yet");
 
-    spool.links[0].leases.advance_lane_border(BatchRowId(2));
+    spool.store.backlog.links[0].leases.advance_lane_border(BatchRowId(2));
     assert!(!has_fresh(&spool));
 }
 
@@ -317,7 +324,7 @@ fn a_late_batch_that_was_released_survives_a_move_of_others() {
         .transact(|transaction| transaction.append_peer_batch(&late_batch))
         .unwrap();
     let lease = lease_from_lane(&mut spool, Lane::Backlog, 1).remove(0);
-    spool.links[0].leases.release(lease_key(lease.first));
+    spool.store.backlog.links[0].leases.release(lease_key(lease.first));
     append_text(&mut spool, &metric_line(1));
     assert_eq!(lease_all_lines(&mut spool, Lane::Fresh), metric_line(1));
 
@@ -341,7 +348,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
     spool
         .transact(|transaction| transaction.append_peer_batch(&late_batch))
         .unwrap();
-    assert!(!spool.links[1].leases.has_leasable_batch(Lane::Backlog));
+    assert!(!spool.store.backlog.links[1].leases.has_leasable_batch(Lane::Backlog));
 
     let mut second_late_batch = PeerBatch { lane: Lane::Backlog, ..peer_batch("web", true) };
     second_late_batch.id.seq += 1;
@@ -357,7 +364,7 @@ fn a_link_does_not_wait_for_late_batches_of_another_link() {
             .unwrap()
             .is_empty()
     );
-    assert!(!spool.links[1].leases.has_leasable_batch(Lane::Backlog));
+    assert!(!spool.store.backlog.links[1].leases.has_leasable_batch(Lane::Backlog));
 }
 
 #[derive(Debug, Clone)]
@@ -475,13 +482,17 @@ impl LaneModel {
             }
             LaneOperation::Release(nth) => {
                 let lease = self.in_flight.remove(nth);
-                self.spool.links[0].leases.release(lease_key(lease.first));
+                self.spool.store.backlog.links[0]
+                    .leases
+                    .release(lease_key(lease.first));
                 self.requeue_lines(&lease);
             }
             LaneOperation::BackOff(nth) => {
                 let lease = self.in_flight.remove(nth);
-                self.spool.links[0].leases.back_off(lease_key(lease.first));
-                self.spool.links[0].leases.end_backoff_of_non_suspect();
+                self.spool.store.backlog.links[0]
+                    .leases
+                    .back_off(lease_key(lease.first));
+                self.spool.store.backlog.links[0].leases.end_backoff_of_non_suspect();
                 self.requeue_lines(&lease);
             }
 
@@ -505,8 +516,10 @@ impl LaneModel {
 
             LaneOperation::AgeIntoBacklog(fraction) => {
                 #[expect(clippy::cast_possible_truncation, reason = "a few rows")]
-                let row = (fraction * self.spool.table_cache.next_id.0 as f64) as i64;
-                self.spool.links[0].leases.advance_lane_border(BatchRowId(row));
+                let row = (fraction * self.spool.store.table_cache.next_id.0 as f64) as i64;
+                self.spool.store.backlog.links[0]
+                    .leases
+                    .advance_lane_border(BatchRowId(row));
             }
             LaneOperation::Reopen => {
                 drop(self.spool);
@@ -556,7 +569,7 @@ proptest! {
         }
 
         // After both lanes are drained, only the batches in retry backoff remain.
-        let backoff_ranges = model.spool.links[0].leases.rows_in_backoff();
+        let backoff_ranges = model.spool.store.backlog.links[0].leases.rows_in_backoff();
         for lane in Lane::ALL {
             let text = lease_all_lines(&mut model.spool, lane);
             model.dequeue_lines(&text);
@@ -616,7 +629,7 @@ impl SiteOrderedLink {
     fn lease(&mut self) -> Option<SiteLease> {
         const MAX_READS: usize = 300;
 
-        let leases = Arc::clone(&self.spool.links[0].leases);
+        let leases = Arc::clone(&self.spool.store.backlog.links[0].leases);
         for _ in 0..MAX_READS {
             self.spool
                 .read_ahead(LINK, leases.lane_to_lease(Lane::Backlog), clock_at(0))
@@ -637,7 +650,7 @@ impl SiteOrderedLink {
     }
 
     fn confirm(&mut self, key: forwarder::LeaseKey) {
-        let rows = self.spool.links[0].leases.end_lease(key).unwrap();
+        let rows = self.spool.store.backlog.links[0].leases.end_lease(key).unwrap();
         self.spool
             .transact(|transaction| transaction.apply_outcome(LINK, rows, &DeliveryOutcome::Delivered))
             .unwrap();
@@ -690,7 +703,7 @@ fn each_site_keeps_its_order_while_others_pass_and_sessions_end() {
                 // The session ends.
                 0 => {
                     for lease in in_flight.drain(..) {
-                        LeaseOwner::release(&*link.spool.links[0].leases, lease.key);
+                        LeaseOwner::release(&*link.spool.store.backlog.links[0].leases, lease.key);
                     }
                 }
                 // Site 0 gets two thirds of the batches.

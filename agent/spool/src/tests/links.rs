@@ -81,8 +81,8 @@ fn a_salvage_gives_each_shard_its_own_metrics() {
             format!("forward: [{{ graphite: {{ ring: [x, y, z], replicas: 2 }}, {filter} }}, {{ to: a }}]");
         let mut spool = Spool::open(config_from_topology(dir.path(), "", &forward), WallTime(0)).unwrap();
 
-        let routes = build_routes(&spool.config.links, 0);
-        let mut batches = vec![String::new(); spool.config.link_sets.len()];
+        let routes = build_routes(&spool.store.config.links, 0);
+        let mut batches = vec![String::new(); spool.store.config.link_sets.len()];
         for name in (0..100).map(|number| format!("web.m{number}")) {
             for (link_set, _) in routes.link_sets_for_name(name.as_bytes()) {
                 batches[link_set] += &format!("{name} 1 1\n");

@@ -6,7 +6,7 @@ use super::*;
 fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    let leases = Arc::clone(&spool.links[LINK].leases);
+    let leases = Arc::clone(&spool.store.backlog.links[LINK].leases);
     let lease = |spool: &mut Spool| {
         spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
         leases.take_unpaced(Lane::Backlog).unwrap().0
@@ -33,5 +33,5 @@ fn the_debug_log_follows_a_batch_without_revealing_its_epoch() {
     ] {
         assert!(lines.any(|line| line.contains(event)), "{event} is missing from {log}");
     }
-    assert!(!log.contains(&spool.table_cache.epoch.for_sequence(0).to_string()), "{log}");
+    assert!(!log.contains(&spool.store.table_cache.epoch.for_sequence(0).to_string()), "{log}");
 }

@@ -3,6 +3,7 @@
 use super::faults::{append_text, incompressible_lines};
 use super::*;
 use crate::BatchTotals;
+use crate::ids::LinkRowId;
 use crate::tables::losses::{self, DroppedMetrics};
 
 const MINUTE_MS: i64 = 60_000;
@@ -57,7 +58,7 @@ fn the_list_is_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
 
-    let transaction = spool.db.transaction().unwrap();
+    let transaction = spool.store.db.transaction().unwrap();
     for hour in 0..1010 {
         let dropped_metrics = DroppedMetrics {
             origin: "us-east".into(),
@@ -104,7 +105,7 @@ fn losses_to_a_corrupt_file_are_listed() {
     }
     drop_oldest_batch(&mut spool, 0);
 
-    spool.db.execute("DELETE FROM body WHERE id = 3", []).unwrap();
+    spool.store.db.execute("DELETE FROM body WHERE id = 3", []).unwrap();
     replace_and_salvage(&mut spool);
 
     let losses = spool.losses(WallTime(0)).unwrap();

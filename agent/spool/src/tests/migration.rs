@@ -121,8 +121,8 @@ fn deduplicates_peer_batch(spool: &mut Spool) -> bool {
 
 fn assert_opens_intact(dir: &TempDir, batches: usize) -> Spool {
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    assert!(spool.table_cache.salvages.is_empty());
-    assert_eq!(query_strings(&spool.db, "PRAGMA integrity_check"), ["ok"]);
+    assert!(spool.store.table_cache.salvages.is_empty());
+    assert_eq!(query_strings(&spool.store.db, "PRAGMA integrity_check"), ["ok"]);
 
     assert!(deduplicates_peer_batch(&mut spool));
     assert_eq!(drain_backlog(&mut spool), batches);
@@ -149,14 +149,14 @@ fn an_old_file_opens_intact_and_has_the_current_schema() {
         for batches in [1_u16, 3000] {
             let dir = create_file(batches.into());
             let spool = assert_opens_intact(&dir, batches.into());
-            assert_eq!(tables(&spool.db), tables(&new_spool.db));
+            assert_eq!(tables(&spool.store.db), tables(&new_spool.store.db));
 
             // The low byte of `user_version` in the SQLite header.
             let version = fs::read(dir.path().join("spool.db")).unwrap()[63];
             assert_eq!(version, 7, "an earlier release sees the version");
 
-            spool.db.execute_batch("VACUUM").unwrap();
-            assert_eq!(tables(&spool.db), tables(&new_spool.db));
+            spool.store.db.execute_batch("VACUUM").unwrap();
+            assert_eq!(tables(&spool.store.db), tables(&new_spool.store.db));
         }
     }
 }
@@ -312,7 +312,7 @@ fn a_migration_frees_a_file_that_is_full_of_records() {
     db.execute_batch("COMMIT").unwrap();
     drop(db);
 
-    let bytes = assert_opens_intact(&dir, 5).usage().unwrap().pages_bytes;
+    let bytes = assert_opens_intact(&dir, 5).store.usage().unwrap().pages_bytes;
     assert!(bytes < 1 << 20, "{bytes}");
 }
 
@@ -331,10 +331,10 @@ fn a_corrupt_old_file_is_salvaged() {
 
             let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
             // From version 2 onward, startup does not read every table.
-            if version > 1 && spool.table_cache.salvages.is_empty() {
+            if version > 1 && spool.store.table_cache.salvages.is_empty() {
                 begin_salvage(&mut spool);
             }
-            assert_eq!(spool.table_cache.salvages.len(), 1, "{table}");
+            assert_eq!(spool.store.table_cache.salvages.len(), 1, "{table}");
             finish_salvage(&mut spool);
 
             assert!(drain_backlog(&mut spool) >= 20, "{table}");

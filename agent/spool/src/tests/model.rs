@@ -8,6 +8,8 @@ use super::change::{assert_consistent, command_for_link, run_change};
 use super::faults::two_link_config;
 use super::hold::{append_replay_copy, with_hold};
 use super::*;
+use crate::compaction::tick_compaction;
+use crate::salvage::steps::run_salvage_step;
 
 /// The links of [`two_link_config`]. The first one holds what it has delivered.
 const LINK_NAMES: [&str; 2] = ["eu", "archive"];
@@ -205,9 +207,9 @@ impl SpoolModel {
             SpoolOperation::Reopen => self.reopen(),
             SpoolOperation::Replay => self.replay(),
             SpoolOperation::ReplaceFile => self.replace_file(),
-            SpoolOperation::Salvage => drop(self.spool().run_salvage_step(WallTime(0)).unwrap()),
+            SpoolOperation::Salvage => drop(run_salvage_step(&mut self.spool().store, WallTime(0)).unwrap()),
             SpoolOperation::Compact => self.compact(),
-            SpoolOperation::Tick => self.spool().tick_compaction().unwrap(),
+            SpoolOperation::Tick => tick_compaction(&mut self.spool().store).unwrap(),
         }
 
         self.assert_matches_spool();
@@ -308,7 +310,7 @@ impl SpoolModel {
     }
 
     fn replace_file(&mut self) {
-        if !self.spool().in_memory.postponed_outcomes.is_empty() {
+        if !self.spool().store.postponed_outcomes.is_empty() {
             // These batches become held once they are copied.
             finish_salvage(self.spool());
         }
@@ -357,7 +359,9 @@ impl SpoolModel {
             return;
         };
         self.requeue(link, &lease);
-        self.spool().links[link].leases.release(lease_key(lease.inner.first));
+        self.spool().store.backlog.links[link]
+            .leases
+            .release(lease_key(lease.inner.first));
     }
 
     fn requeue(&mut self, link: usize, lease: &ModelLease) {
@@ -401,7 +405,7 @@ impl SpoolModel {
             }
         }
 
-        if !self.spool().in_memory.postponed_outcomes.is_empty() {
+        if !self.spool().store.postponed_outcomes.is_empty() {
             // A crash would lose these outcomes, and the batches would be sent again.
             finish_salvage(self.spool());
         }
@@ -419,7 +423,7 @@ impl SpoolModel {
         let report = self.spool().report().unwrap();
         let losses = self.spool().losses(WallTime(0)).unwrap();
         assert_eq!(report.accepted.lines, self.accepted_lines);
-        if !self.spool().table_cache.salvages.is_empty() {
+        if !self.spool().store.table_cache.salvages.is_empty() {
             return;
         }
 
@@ -485,16 +489,16 @@ proptest! {
             let set_aside_batches = usize::try_from(spool.report().unwrap().links[link].set_aside.batches).unwrap();
 
             let sql = "SELECT count(*) FROM delivery WHERE link = ?1";
-            let rows: usize = spool.db.query_row(sql, [spool.links[link].id], |row| row.get(0)).unwrap();
+            let rows: usize = spool.store.db.query_row(sql, [spool.store.backlog.links[link].id], |row| row.get(0)).unwrap();
             prop_assert_eq!(rows, leased_batches + expected.queued.len() + set_aside_batches + expected.held.len());
         }
 
         let sql = "SELECT count(*) FROM batch WHERE id NOT IN (SELECT batch FROM delivery)";
-        let orphaned_batches: i64 = spool.db.query_row(sql, [], |row| row.get(0)).unwrap();
+        let orphaned_batches: i64 = spool.store.db.query_row(sql, [], |row| row.get(0)).unwrap();
         prop_assert_eq!(orphaned_batches, 0);
 
         let sql = "SELECT 1 FROM segment WHERE NOT EXISTS (SELECT 1 FROM batch WHERE block = segment.id / 1024)";
-        let has_orphaned_segments = spool.db.prepare(sql).unwrap().exists([]).unwrap();
+        let has_orphaned_segments = spool.store.db.prepare(sql).unwrap().exists([]).unwrap();
         prop_assert!(!has_orphaned_segments);
 
         spool.transact(|_| Ok(())).unwrap();

@@ -112,7 +112,7 @@ fn each_page_costs_only_the_lines_that_it_holds() {
         fs::write(dir.path().join("spool.db"), corrupt_file).unwrap();
 
         let mut spool = Spool::open(config_with_renamed_link(dir.path()), WallTime(NOW_MS)).unwrap();
-        if spool.table_cache.salvages.is_empty() {
+        if spool.store.table_cache.salvages.is_empty() {
             begin_salvage(&mut spool);
         }
         finish_salvage(&mut spool);
@@ -194,6 +194,7 @@ async fn commits_that_a_corrupt_wal_loses_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
     spool
+        .store
         .db
         .pragma(None, "wal_checkpoint", "TRUNCATE", |_| Ok(()))
         .unwrap();
@@ -241,7 +242,7 @@ fn a_wal_that_is_corrupt_after_a_kill_is_listed_once() {
     for _ in 0..20 {
         append_text(&mut spool, "a 1 1\n");
     }
-    let last_commit_offset = usize::try_from(spool.disk.file.wal_bytes()).unwrap();
+    let last_commit_offset = usize::try_from(spool.store.space.file.wal_bytes()).unwrap();
     append_text(&mut spool, "torn 1 1\n");
 
     let assert_loss_count = |corrupt_offset, losses| {
@@ -258,6 +259,7 @@ fn a_wal_that_is_corrupt_after_a_kill_is_listed_once() {
 
     // The WAL starts over, leaving stale frames after the new ones.
     spool
+        .store
         .db
         .pragma(None, "wal_checkpoint", "RESTART", |_| Ok(()))
         .unwrap();

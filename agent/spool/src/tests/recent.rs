@@ -5,7 +5,7 @@ use super::*;
 
 /// Corrupts every batch in the file, so that a lease finds only cached batches.
 fn corrupt_all_bodies(spool: &Spool) {
-    spool.db.execute("UPDATE body SET bytes = x'00'", []).unwrap();
+    spool.store.db.execute("UPDATE body SET bytes = x'00'", []).unwrap();
 }
 
 fn append_to_link_set(spool: &mut Spool, link_set: usize, lines: &str) {
@@ -16,7 +16,10 @@ fn append_to_link_set(spool: &mut Spool, link_set: usize, lines: &str) {
 /// Leases everything queued for a link and returns its lines.
 fn lease_all_lines(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
+    while spool.store.backlog.links[link]
+        .leases
+        .has_leasable_batch(Lane::Backlog)
+    {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, 64 * 1024).unwrap() {
             lease.batch.append_content(&mut lines).unwrap();
         }
@@ -94,7 +97,7 @@ fn an_idle_spool_keeps_no_batches_in_memory() {
     corrupt_all_bodies(&spool);
 
     assert_eq!(lease_all_lines(&mut spool, 0), "");
-    assert_eq!(spool.in_memory.corrupt_batches.len(), 1);
+    assert_eq!(spool.store.backlog.corrupt_batches().len(), 1);
 }
 
 #[test]
@@ -117,7 +120,10 @@ fn a_few_batches_of_a_plain_drain_are_decoded_ahead() {
 
         spool.read_ahead(LINK, Lane::Backlog, clock_at(0)).unwrap();
         for number in 0..30 {
-            let (_, ready_batch) = spool.links[0].leases.take_unpaced(Lane::Backlog).unwrap();
+            let (_, ready_batch) = spool.store.backlog.links[0]
+                .leases
+                .take_unpaced(Lane::Backlog)
+                .unwrap();
             assert_eq!(ready_batch.parts[0].plain.is_some(), decoded_range.contains(&number), "{number}");
 
             let mut lines = Vec::new();

@@ -17,7 +17,7 @@ fn accept_batches(
     spool: &mut Spool,
     batches: impl IntoIterator<Item = PeerBatch>,
 ) -> RangeInclusive<BatchRowId> {
-    let first = spool.table_cache.next_id;
+    let first = spool.store.table_cache.next_id;
     let result = spool.transact(|transaction| {
         for batch in batches {
             transaction.append_peer_batch(&batch)?;
@@ -26,7 +26,7 @@ fn accept_batches(
     });
     result.unwrap();
 
-    first..=spool.table_cache.next_id.previous()
+    first..=spool.store.table_cache.next_id.previous()
 }
 
 fn accept_and_deliver(spool: &mut Spool, batches: impl IntoIterator<Item = PeerBatch>) {
@@ -38,6 +38,7 @@ fn accept_and_deliver(spool: &mut Spool, batches: impl IntoIterator<Item = PeerB
 
 fn count_rows(spool: &Spool, from: &str) -> u32 {
     spool
+        .store
         .db
         .query_row(&format!("SELECT count(*) FROM {from}"), [], |row| row.get(0))
         .unwrap()
@@ -57,14 +58,18 @@ fn records_take_no_space_from_metrics() {
         let batches = (0..300).map(|edge| first_batch_of_epoch(&format!("edge-{edge}"), start * 300 + edge));
         accept_and_deliver(&mut spool, batches);
         spool.tick(clock_at(0), || false).unwrap();
-        assert!(!spool.is_full(), "{:?}", spool.budget.usage);
+        assert!(!spool.store.space.is_full(), "{:?}", spool.store.space.budget.usage);
     }
-    assert!(spool.budget.usage.pages_bytes > spool.budget.limits.full_at_bytes, "{:?}", spool.budget.usage);
+    assert!(
+        spool.store.space.budget.usage.pages_bytes > spool.store.space.budget.limits.full_at_bytes,
+        "{:?}",
+        spool.store.space.budget.usage
+    );
 
     faults::append_text(&mut spool, &faults::incompressible_lines(1));
     let report = spool.report().unwrap();
     let backlog = report.links[0].backlog.bytes.unsigned_abs();
-    assert!((backlog..256 * 1024).contains(&report.used_bytes), "{:?}", spool.budget.usage);
+    assert!((backlog..256 * 1024).contains(&report.used_bytes), "{:?}", spool.store.space.budget.usage);
 }
 
 #[test]
@@ -100,7 +105,7 @@ async fn a_removed_peer_is_forgotten_and_the_counters_stay() {
     spool.tick(clock_at(0), || false).unwrap();
     assert_eq!(count_rows(&spool, "content"), 3);
 
-    tokio::time::advance(maintenance::records::REMOVED_NODE_PURGE_DELAY).await;
+    tokio::time::advance(crate::records::REMOVED_NODE_PURGE_DELAY).await;
     spool.tick(clock_at(0), || false).unwrap();
     assert_eq!(count_rows(&spool, "content"), 1);
     assert_eq!(count_rows(&spool, "forgotten"), 1);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::change::{append_many, assert_consistent, command_for_link, run_change};
 use super::hold::{append_replay_copy, deliver_all, deliver_replays, replay_command, with_hold};
 use super::*;
+use crate::replay::run_replay_step;
 
 const HOUR_MS: i64 = 3600 * 1000;
 
@@ -59,7 +60,7 @@ fn only_the_last_values_of_the_same_series_follow_the_range() {
 fn a_replay_to_an_aggregator_has_no_correction() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = open_spool(dir.path());
-    spool.config.links[0].late_data = LateDataPolicy::Ignore;
+    spool.store.config.links[0].late_data = LateDataPolicy::Ignore;
     append_and_deliver(&mut spool, "count 1 0\n", 0);
     append_and_deliver(&mut spool, "count 2 0\n", 60_000);
 
@@ -78,7 +79,7 @@ fn a_replay_waits_for_the_backlog_without_expiring_and_is_queued_only_once() {
     }
     append_many(&mut spool, 2..3, 0);
 
-    spool.refresh_usage();
+    spool.store.refresh_usage();
     run_maintenance(&mut spool, clock_at(8 * HOUR_MS));
     assert_eq!(spool.report().unwrap().backlog_lines(), 3);
     assert_eq!(deliver_replays(&mut spool, 0, 8 * HOUR_MS), "m2 1 1\nm0 1 1\nm1 1 1\n");
@@ -105,7 +106,7 @@ fn a_replay_is_no_part_of_the_waiting_lines() {
     };
     assert_eq!(figures(&spool), (0, false, 2));
 
-    while spool.run_replay_step(WallTime(HOUR_MS)).unwrap() {}
+    while run_replay_step(&mut spool.store, WallTime(HOUR_MS)).unwrap() {}
     assert_eq!(spool.report().unwrap().links[0].queued_replay_lines, 2);
     assert_eq!(figures(&spool), (0, false, 2));
 
@@ -187,8 +188,8 @@ fn the_last_value_wins_however_the_batches_of_a_replay_are_reordered() {
                 finish_lease(&mut spool, LINK, first, &DeliveryOutcome::Delivered);
             }
 
-            while spool.run_replay_step(WallTime(1000 * second)).unwrap() {}
-            while spool.links[0].leases.has_leasable_batch(Lane::Backlog) {
+            while run_replay_step(&mut spool.store, WallTime(1000 * second)).unwrap() {}
+            while spool.store.backlog.links[0].leases.has_leasable_batch(Lane::Backlog) {
                 in_flight.extend(spool.lease(LINK, Lane::Backlog, 1).unwrap());
             }
         }
@@ -219,10 +220,10 @@ fn a_dense_series_needs_no_extra_round_trips() {
         report_loss(&mut spool, 0, 0);
         let mut whisper = BTreeMap::new();
         for minute in 1..4 {
-            while spool.run_replay_step(WallTime(60_000 * minute)).unwrap() {}
+            while run_replay_step(&mut spool.store, WallTime(60_000 * minute)).unwrap() {}
             write_to_whisper(&mut whisper, &deliver_all(&mut spool, 0, Lane::Backlog, 60_000 * minute));
         }
-        while spool.run_replay_step(WallTime(HOUR_MS)).unwrap() {}
+        while run_replay_step(&mut spool.store, WallTime(HOUR_MS)).unwrap() {}
         assert_eq!(spool.replay_counters("eu").unwrap().finished, 1);
         assert_eq!(whisper, expected);
     }
@@ -236,9 +237,15 @@ fn a_later_value_for_a_future_timestamp_is_essential_to_a_replay() {
     report_loss(&mut spool, 0, 0);
 
     for (line, expected) in [("total 250 86400\n", true), ("total 1 172800\n", false)] {
-        let batch = spool.table_cache.next_id;
+        let batch = spool.store.table_cache.next_id;
         append_and_deliver(&mut spool, line, 1000);
-        assert_eq!(spool.replay_pins().is_essential(&spool.db, spool.links[0].id, batch), Ok(expected));
+        assert_eq!(
+            spool
+                .store
+                .replay_pins()
+                .is_essential(&spool.store.db, spool.store.backlog.links[0].id, batch),
+            Ok(expected)
+        );
     }
 }
 

@@ -5,8 +5,10 @@ use super::compaction::compacted_spool;
 use super::faults::{append_text, incompressible_lines, two_link_config};
 use super::hold::{deliver_all, deliver_replays, with_hold};
 use super::*;
+use crate::replay::run_replay_step;
 use crate::space::SpaceGrant;
 use crate::space::budget::SpoolWritePurpose;
+use crate::space::reclaim::make_space;
 
 /// Two links hold the same compacted backlog. Returns the spool and the number of lines.
 fn spool_with_held_batches(dir: &Path, adjust: fn(&mut SpoolLinkConfig)) -> (Spool, usize) {
@@ -23,7 +25,7 @@ fn spool_with_held_batches(dir: &Path, adjust: fn(&mut SpoolLinkConfig)) -> (Spo
     let mut spool = compacted_spool(config, 30);
     let lines = deliver_all(&mut spool, 0, Lane::Backlog, 0).lines().count();
     deliver_all(&mut spool, 1, Lane::Backlog, 0);
-    spool.refresh_usage();
+    spool.store.refresh_usage();
     (spool, lines)
 }
 
@@ -70,7 +72,14 @@ fn assert_replay_is_complete(set_limit: fn(&mut SpoolLinkConfig), pattern: Optio
         // The correction repeats the last line of each series.
         let replayed = deliver_replays(&mut spool, link, 60_000);
         assert_eq!(BTreeSet::from_iter(replayed.lines()).len(), lines, "{pattern:?}");
-        assert!(spool.budget.limits.fits_with_held(spool.budget.usage));
+        assert!(
+            spool
+                .store
+                .space
+                .budget
+                .limits
+                .fits_with_held(spool.store.space.budget.usage)
+        );
     }
 
     assert_eq!(spool.unverified_metrics().unwrap().len(), 0);
@@ -84,7 +93,7 @@ fn the_selection_of_an_unfinished_replay_stays_after_a_restart() {
     let (mut spool, lines) =
         spool_with_held_batches(dir.path(), |link| link.hold.as_mut().unwrap().max_size_bytes = Some(1));
     run_change(&mut spool, replay_all_command(None));
-    let config = spool.config.clone();
+    let config = spool.store.config.clone();
     drop(spool);
 
     let mut spool = Spool::open(config, WallTime(0)).unwrap();
@@ -110,7 +119,7 @@ fn a_replay_ends_as_unverified_if_another_link_keeps_the_spool_full() {
 
     // Start the pass, and read its slice.
     for _ in 0..2 {
-        assert!(spool.run_replay_step(WallTime(0)).unwrap());
+        assert!(run_replay_step(&mut spool.store, WallTime(0)).unwrap());
     }
 
     let mut rng = fastrand::Rng::with_seed(1);
@@ -118,9 +127,18 @@ fn a_replay_ends_as_unverified_if_another_link_keeps_the_spool_full() {
         let name: String = std::iter::repeat_with(|| rng.alphanumeric()).take(3000).collect();
         let batch = RawBatch::from_content(format!("{name} 1 1\n").into(), TimeRange::default()).seal(1);
         spool.transact(|transaction| transaction.append(&batch)).unwrap();
-        spool.refresh_usage();
-        while spool.make_space(SpoolWritePurpose::Replay, WallTime(0)).unwrap() == SpaceGrant::Soon {}
-        if spool.budget.limits.free_bytes(spool.budget.usage) == 0 {
+        spool.store.refresh_usage();
+        while make_space(&mut spool.store, SpoolWritePurpose::Replay, WallTime(0)).unwrap()
+            == SpaceGrant::Soon
+        {}
+        if spool
+            .store
+            .space
+            .budget
+            .limits
+            .free_bytes(spool.store.space.budget.usage)
+            == 0
+        {
             break;
         }
     }
@@ -143,7 +161,7 @@ fn a_request_for_a_replaced_database_does_not_wait_for_new_batches() {
     append_text(&mut spool, "b 2 2\n");
 
     // The pass starts, although a busy link always has an undelivered batch.
-    assert!(spool.run_replay_step(WallTime(0)).unwrap());
+    assert!(run_replay_step(&mut spool.store, WallTime(0)).unwrap());
 }
 
 /// The file survives an upgrade.
@@ -172,7 +190,7 @@ fn a_replay_gives_way_to_new_metrics_and_is_then_unverified() {
 
     for number in 0..170 {
         append_text(&mut spool, &incompressible_lines(number));
-        spool.refresh_usage();
+        spool.store.refresh_usage();
         run_maintenance(&mut spool, clock_at(0));
 
         let report = spool.report().unwrap();

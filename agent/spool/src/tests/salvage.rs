@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use super::faults::{append_text, corrupt_table, two_link_config};
 use super::*;
+use crate::salvage::steps::run_salvage_step;
 
 const BATCH_COUNT: usize = 20;
 
@@ -25,7 +26,10 @@ fn spool_with_backlog(dir: &Path) -> Spool {
 /// Leases everything queued for a link and returns its lines in order.
 fn lease_all_lines(spool: &mut Spool, link: usize) -> String {
     let mut lines = Vec::new();
-    while spool.links[link].leases.has_leasable_batch(Lane::Backlog) {
+    while spool.store.backlog.links[link]
+        .leases
+        .has_leasable_batch(Lane::Backlog)
+    {
         for lease in spool.lease(LinkIndex(link), Lane::Backlog, usize::MAX).unwrap() {
             lease.batch.append_lines(&mut lines).unwrap();
         }
@@ -42,7 +46,13 @@ fn assert_all_queued(spool: &mut Spool, numbers: impl Iterator<Item = usize>) {
         assert_eq!((report.backlog.lines, report.dropped_lines()), (lines, 0));
     }
 
-    assert_eq!(ReadOnlySpool::open(&spool.config.dir).unwrap().verify().unwrap(), [""; 0]);
+    assert_eq!(
+        ReadOnlySpool::open(&spool.store.config.dir)
+            .unwrap()
+            .verify()
+            .unwrap(),
+        [""; 0]
+    );
 }
 
 /// Leases and confirms everything queued for the first link.
@@ -78,7 +88,7 @@ fn a_salvage_continues_after_a_crash_between_any_two_slices() {
     begin_salvage(&mut spool);
 
     let mut restarts = 0;
-    while !spool.table_cache.salvages.is_empty() {
+    while !spool.store.table_cache.salvages.is_empty() {
         let backlog = spool.report().unwrap().links[0].backlog.lines;
         assert_eq!(
             backlog,
@@ -86,7 +96,7 @@ fn a_salvage_continues_after_a_crash_between_any_two_slices() {
             "batches that are not copied yet count"
         );
 
-        assert!(spool.run_salvage_step(WallTime(0)).unwrap());
+        assert!(run_salvage_step(&mut spool.store, WallTime(0)).unwrap());
         drop(spool);
         spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
         append_text(&mut spool, &metric_line(BATCH_COUNT + restarts));
@@ -104,7 +114,7 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = spool_with_backlog(dir.path());
         begin_salvage(&mut spool);
-        let corrupt_path = spool.table_cache.salvages[0].path().to_owned();
+        let corrupt_path = spool.store.table_cache.salvages[0].path().to_owned();
         drop(spool);
 
         // Restores the files to the state in which the crash left them.
@@ -120,7 +130,7 @@ fn a_replacement_continues_after_a_crash_between_any_two_of_its_steps() {
 
         let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
         let expected_salvages = if steps == 0 { 0 } else { 1 };
-        assert_eq!(spool.table_cache.salvages.len(), expected_salvages);
+        assert_eq!(spool.store.table_cache.salvages.len(), expected_salvages);
         finish_salvage(&mut spool);
         assert_all_queued(&mut spool, 0..BATCH_COUNT);
     }
@@ -137,7 +147,11 @@ fn a_corrupt_first_page_loses_no_batches() {
     };
 
     // This write changes the first page, so the WAL contains a copy of it. The copied files simulate a power failure.
-    spool.db.pragma_update(None, "user_version", schema::VERSION).unwrap();
+    spool
+        .store
+        .db
+        .pragma_update(None, "user_version", schema::VERSION)
+        .unwrap();
     let copy = tempfile::tempdir().unwrap();
     for name in ["spool.db", "spool.db-wal"] {
         fs::copy(dir.path().join(name), copy.path().join(name)).unwrap();
@@ -147,7 +161,7 @@ fn a_corrupt_first_page_loses_no_batches() {
     for (dir, salvages) in [(copy, 0), (dir, 1)] {
         damage(dir.path());
         let mut spool = Spool::open(two_link_config(dir.path()), WallTime(0)).unwrap();
-        assert_eq!(spool.table_cache.salvages.len(), salvages);
+        assert_eq!(spool.store.table_cache.salvages.len(), salvages);
         finish_salvage(&mut spool);
         assert_all_queued(&mut spool, 0..BATCH_COUNT);
     }
@@ -164,13 +178,15 @@ fn on_a_full_disk_a_salvage_continues_as_the_links_drain() {
         append_text(&mut spool, &faults::incompressible_lines(number));
     }
     begin_salvage(&mut spool);
-    spool.db.pragma_update(None, "max_page_count", 1000).unwrap();
+    spool.store.db.pragma_update(None, "max_page_count", 1000).unwrap();
 
     let mut delivered_lines = 0;
     let mut waits = 0;
-    while !spool.table_cache.salvages.is_empty() || spool.links[0].leases.has_leasable_batch(Lane::Backlog) {
-        while spool.run_salvage_step(WallTime(0)).unwrap() {}
-        if !spool.table_cache.salvages.is_empty() {
+    while !spool.store.table_cache.salvages.is_empty()
+        || spool.store.backlog.links[0].leases.has_leasable_batch(Lane::Backlog)
+    {
+        while run_salvage_step(&mut spool.store, WallTime(0)).unwrap() {}
+        if !spool.store.table_cache.salvages.is_empty() {
             waits += 1;
         }
 
@@ -195,6 +211,7 @@ fn a_loss_is_listed_even_if_the_counters_are_lost() {
     let mut spool = spool_with_backlog(dir.path());
 
     spool
+        .store
         .db
         .execute_batch("DELETE FROM body WHERE id = 10; DELETE FROM tally")
         .unwrap();
@@ -214,7 +231,7 @@ fn a_batch_lost_here_is_accepted_again() {
             .transact(|transaction| transaction.append_peer_batch(&peer_batch))
             .unwrap();
 
-        spool.db.execute("DELETE FROM body", []).unwrap();
+        spool.store.db.execute("DELETE FROM body", []).unwrap();
         replace_and_salvage(&mut spool);
 
         for expected in [PeerBatchOutcome::New, PeerBatchOutcome::Duplicate] {
@@ -237,6 +254,7 @@ fn corrupt_counters_are_found_at_the_start() {
     append_text(&mut spool, "a 1 1\n");
 
     let page: u64 = spool
+        .store
         .db
         .query_row("SELECT rootpage FROM sqlite_schema WHERE name = 'tally'", [], |row| row.get(0))
         .unwrap();
@@ -248,7 +266,7 @@ fn corrupt_counters_are_found_at_the_start() {
     file.write_all_at(&[0xa5; 4096], (page - 1) * 4096).unwrap();
 
     let mut spool = Spool::open(one_link_config(dir.path()), WallTime(0)).unwrap();
-    while spool.run_salvage_step(WallTime(0)).unwrap() {}
+    while run_salvage_step(&mut spool.store, WallTime(0)).unwrap() {}
     assert_eq!(spool.report().unwrap().links[0].backlog.lines, 1);
 }
 
@@ -265,7 +283,7 @@ fn a_batch_lost_here_does_not_count_as_missing() {
             .unwrap();
     }
 
-    spool.db.execute("DELETE FROM body WHERE id = 2", []).unwrap();
+    spool.store.db.execute("DELETE FROM body WHERE id = 2", []).unwrap();
     replace_and_salvage(&mut spool);
 
     assert_eq!(spool.report().unwrap().missing["web"], 0);

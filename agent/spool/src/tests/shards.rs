@@ -45,7 +45,7 @@ fn append_to_both_shards(spool: &mut Spool, rounds: std::ops::Range<i64>, lines:
 
 fn is_empty(spool: &Spool) -> bool {
     let sql = "SELECT id FROM batch UNION ALL SELECT id FROM body UNION ALL SELECT id FROM segment";
-    !spool.db.prepare(sql).unwrap().exists([]).unwrap()
+    !spool.store.db.prepare(sql).unwrap().exists([]).unwrap()
 }
 
 #[test]
@@ -61,7 +61,13 @@ fn a_batch_that_two_shards_share_stays_for_both() {
     assert_eq!(deliver_all(&mut spool, 0, Lane::Backlog, 0), sent_text);
     spool.compact_all();
     assert_eq!(deliver_all(&mut spool, 1, Lane::Backlog, 0).len(), 2 * sent_text.len());
-    assert_eq!(spool.db.query_row("SELECT count(*) FROM batch", [], |row| row.get(0)), Ok(20));
+    assert_eq!(
+        spool
+            .store
+            .db
+            .query_row("SELECT count(*) FROM batch", [], |row| row.get(0)),
+        Ok(20)
+    );
     assert_consistent(dir.path());
 }
 
@@ -116,7 +122,7 @@ proptest! {
                     let Some(lease) = in_flight.pop() else { continue };
                     finish_lease(&mut spool, LINK, lease.first, &DeliveryOutcome::SetAside("bad".to_owned()));
                 }
-                ShardOperation::Release => spool.release_leases(LINK, in_flight.pop().as_slice()),
+                ShardOperation::Release => spool.store.backlog.release_leases(LINK, in_flight.pop().as_slice()),
                 ShardOperation::Reopen => {
                     in_flight.clear();
                     drop(spool);
@@ -128,7 +134,7 @@ proptest! {
         assert_consistent(dir.path());
 
         // The first shard gets its lines in any order.
-        spool.release_leases(LINK, &in_flight);
+        spool.store.backlog.release_leases(LINK, &in_flight);
         run_change(&mut spool, command_for_link("eu", SpoolChangeAction::RetrySetAside));
         delivered_text += &deliver_all(&mut spool, 0, Lane::Backlog, 0);
         prop_assert_eq!(delivered_text.len(), sent_text.len());
@@ -161,7 +167,7 @@ fn outcomes_of_one_transaction_delete_only_their_own_batches() {
 
     for table in ["batch", "body"] {
         let remaining_ids: Vec<(i64,)> =
-            sqlite::query_all_rows(&spool.db, &format!("SELECT id FROM {table}"), []).unwrap();
+            sqlite::query_all_rows(&spool.store.db, &format!("SELECT id FROM {table}"), []).unwrap();
         assert_eq!(remaining_ids, [4, 6, 7, 9, 10, 12].map(|id| (id,)), "{table}");
     }
     assert_consistent(dir.path());

@@ -74,7 +74,7 @@ impl SpaceModel {
     }
 
     fn query_number(&mut self, sql: &str) -> u64 {
-        self.spool().db.query_row(sql, [], |row| row.get(0)).unwrap()
+        self.spool().store.db.query_row(sql, [], |row| row.get(0)).unwrap()
     }
 
     /// The pages in use, read independently of the budget.
@@ -117,7 +117,7 @@ impl SpaceModel {
     fn assert_drops_were_necessary(&mut self, drops_before: DroppedLineCounts) {
         let drops = self.dropped_lines();
 
-        if drops != drops_before && !self.spool().is_disk_full() {
+        if drops != drops_before && !self.spool().store.space.is_disk_full() {
             let sql = "SELECT coalesce(sum(raw_bytes), 0) FROM batch WHERE block IS NULL
                        AND id IN (SELECT batch FROM delivery WHERE state <> 1)";
             assert!(self.query_number(sql) < MAX_UNCOMPACTED_BYTES, "compaction could have made space");
@@ -125,7 +125,7 @@ impl SpaceModel {
 
         if drops.spool_limit > drops_before.spool_limit {
             let used_bytes = self.used_bytes();
-            let limits = self.spool().budget.limits;
+            let limits = self.spool().store.space.budget.limits;
             assert_eq!(limits.when_full, OverflowPolicy::DropOldest);
             assert_eq!(self.sum_lines(|link| link.held), 0, "eviction could have made space");
             assert!(
@@ -135,8 +135,8 @@ impl SpaceModel {
         }
 
         if drops.link_limit > drops_before.link_limit {
-            let backlog_bytes = self.spool().backlog_bytes(LinkIndex(1)).unwrap();
-            if let Some(limit_bytes) = self.spool().config.links[1].max_size_bytes {
+            let backlog_bytes = self.spool().store.backlog_bytes(LinkIndex(1)).unwrap();
+            if let Some(limit_bytes) = self.spool().store.config.links[1].max_size_bytes {
                 assert!(backlog_bytes + 32 * KIB > limit_bytes, "{backlog_bytes} bytes remain");
             }
         }
@@ -145,11 +145,11 @@ impl SpaceModel {
     /// A spool whose limit was lowered may exceed the limit, but must not grow.
     fn assert_within_size_limit(&mut self) {
         let used_bytes = self.used_bytes();
-        let limits = self.spool().budget.limits;
+        let limits = self.spool().store.space.budget.limits;
         self.inherited_bytes = self.inherited_bytes.min(used_bytes + limits.headroom_bytes());
 
         let bound = self.inherited_bytes.max(limits.max_size_bytes) + limits.max_size_bytes / 8;
-        assert!(used_bytes <= bound, "{used_bytes} bytes in use: {:?}", self.spool().budget);
+        assert!(used_bytes <= bound, "{used_bytes} bytes in use: {:?}", self.spool().store.space.budget);
     }
 
     fn assert_fits_on_disk(&mut self) {
@@ -163,7 +163,7 @@ impl SpaceModel {
         assert!(
             used_bytes <= disk_bytes,
             "{used_bytes} of {disk_bytes} bytes used, without the reserve: {:?}",
-            self.spool().budget
+            self.spool().store.space.budget
         );
     }
 
@@ -184,13 +184,13 @@ impl SpaceModel {
 
     /// Commits 3,000 lines as the spool thread would. Returns false if the spool applies backpressure.
     fn ingest(&mut self, batch_lines: usize) -> bool {
-        if !self.spool().is_full() {
-            let preallocation = self.spool().preallocate_growth();
+        if !self.spool().store.space.is_full() {
+            let preallocation = self.spool().store.space.preallocate_growth();
             if preallocation.is_err() {
-                self.run_and_check(Spool::enter_disk_full_mode);
+                self.run_and_check(|spool| spool.store.space.enter_disk_full_mode(&spool.store.db));
             }
         }
-        if self.spool().is_full() {
+        if self.spool().store.space.is_full() {
             return false;
         }
 
@@ -214,7 +214,9 @@ impl SpaceModel {
     /// Sends some of the backlog of `link`. Returns false if it has none.
     fn deliver(&mut self, link: usize, response: NextHopResponse) -> bool {
         self.run_and_check(|spool| {
-            let has_backlog = spool.links[link].leases.has_leasable_batch(Lane::Backlog);
+            let has_backlog = spool.store.backlog.links[link]
+                .leases
+                .has_leasable_batch(Lane::Backlog);
             for lease in spool.lease(LinkIndex(link), Lane::Backlog, 512 * 1024).unwrap() {
                 let mut lines = Vec::new();
                 lease.batch.append_lines(&mut lines).unwrap();
@@ -250,10 +252,10 @@ impl SpaceModel {
     }
 
     fn reload(&mut self, max_size_bytes: u64) {
-        self.inherited_bytes = self.used_bytes() + self.spool().budget.limits.headroom_bytes();
+        self.inherited_bytes = self.used_bytes() + self.spool().store.space.budget.limits.headroom_bytes();
         let config = SpoolConfig {
             max_size_bytes: Some(max_size_bytes),
-            ..self.spool().config.clone()
+            ..self.spool().store.config.clone()
         };
         self.run_and_check(|spool| spool.reconfigure(config, &[]).unwrap());
     }
@@ -309,7 +311,7 @@ impl SpaceModel {
                 self.tick(1);
             }
             _ => {
-                let config = self.spool.take().unwrap().config.clone();
+                let config = self.spool.take().unwrap().store.config.clone();
                 self.spool = Some(Spool::open(config, WallTime(0)).unwrap());
             }
         }
@@ -318,8 +320,8 @@ impl SpaceModel {
     /// Drains `a` through the ring, which needs the most space, and all other links directly.
     fn drain(mut self) {
         // A replay stays with its link.
-        let link = self.spool().links[0].id;
-        self.spool().in_memory.replays.cancel(link);
+        let link = self.spool().store.backlog.links[0].id;
+        self.spool().store.replays.cancel(link);
 
         loop {
             let is_moved = self.move_backlog_to("graphite");
@@ -329,7 +331,7 @@ impl SpaceModel {
                 had_backlog |= self.deliver(link, NextHopResponse::Accept);
             }
             if !had_backlog {
-                assert!(is_moved, "the move is stuck: {:?}", self.spool().budget);
+                assert!(is_moved, "the move is stuck: {:?}", self.spool().store.space.budget);
                 break;
             }
         }

@@ -51,7 +51,7 @@ fn spool_with_sent_messages(config: SpoolConfig, count: u64) -> Spool {
 async fn receive_replies(spool: &mut Spool, reply: &ReaderAckReport, seconds: u32) {
     for _ in 0..seconds {
         tokio::time::advance(Duration::from_secs(1)).await;
-        spool.in_memory.ack_tracker.shared.lock().inbox.merge(reply);
+        spool.store.acks.shared.lock().inbox.merge(reply);
         run_maintenance(spool, clock_at(0));
     }
 }
@@ -127,8 +127,9 @@ fn the_provisional_batches_of_the_previous_release_are_held_and_left_to_the_read
     let mut spool = Spool::open(config(), WallTime(0)).unwrap();
     append_text(&mut spool, "m 1 1\n");
     deliver_all(&mut spool, 0, Lane::Backlog, 0);
-    crate::tables::runs::find_or_insert(&spool.db, RUN_EPOCH, Lane::Fresh).unwrap();
+    crate::tables::runs::find_or_insert(&spool.store.db, RUN_EPOCH, Lane::Fresh).unwrap();
     spool
+        .store
         .db
         .execute("UPDATE delivery SET run = 1, number = 5", [])
         .unwrap();
@@ -183,7 +184,7 @@ async fn a_full_spool_evicts_acknowledged_batches_first_and_blocks_no_producer()
     for number in 4..504 {
         ingest(&mut spool, &raw_batch(&incompressible_lines(number)).seal(0));
         confirm_at_broker(&mut spool, number as u64);
-        assert!(!spool.is_full());
+        assert!(!spool.store.space.is_full());
         assert!(
             spool.evicted_metrics().unwrap().is_empty() || spool.report().unwrap().links[0].held.lines == 0
         );
@@ -352,13 +353,13 @@ fn a_dead_link_that_fills_the_spool_costs_no_unacknowledged_batch() {
         let mut spool = spool_with_sent_messages(config, 10);
         let link_set = if shares_batches { 0 } else { 1 };
         for number in 11..1000 {
-            if !spool.is_full() {
+            if !spool.store.space.is_full() {
                 ingest(&mut spool, &raw_batch(&incompressible_lines(number)).seal(link_set));
                 confirm_at_broker(&mut spool, number as u64);
             }
         }
 
-        assert!(spool.is_full());
+        assert!(spool.store.space.is_full());
         assert!(matches!(line_counts(&spool), [0, (10..), 0, 0]), "{:?}", line_counts(&spool));
     }
 }
@@ -464,13 +465,19 @@ fn a_command_that_fills_a_limited_link_causes_no_overflow() {
 
     let mut spool = spool_with_sent_messages(config, 0);
     for number in 1..=300 {
-        if spool.link_has_space_for_command(LINK).unwrap() {
+        if spool.store.link_has_space_for_command(LINK).unwrap() {
             ingest(&mut spool, &raw_batch(&incompressible_lines(number)).seal(0));
         }
     }
-    assert!(!spool.link_has_space_for_command(LINK).unwrap());
+    assert!(!spool.store.link_has_space_for_command(LINK).unwrap());
 
-    spool.maintenance.overflow_updated_at = None;
+    spool.overflow_updated_at = None;
     spool.publish_overflow_state(WallTime(0)).unwrap();
-    assert!(!spool.links[LINK].leases.unacked_summary.lock().is_overflowing);
+    assert!(
+        !spool.store.backlog.links[LINK]
+            .leases
+            .unacked_summary
+            .lock()
+            .is_overflowing
+    );
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use forwarder::WallTime;
 
 use super::{MAX_DELETIONS_PER_TRANSACTION, SpoolTransaction};
+use crate::backlog::SpoolLink;
 use crate::ids::BatchDeliveryState::{Queued, SetAside};
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
 use crate::tables::batches::{self, BatchAccountingColumns};
@@ -13,7 +14,7 @@ use crate::tables::names::OriginEpoch;
 use crate::tables::seen::SeqSetName;
 use crate::tables::tally::TallyAccount;
 use crate::tables::{deliveries, links, set_aside};
-use crate::{BatchTotals, DropReason, SpoolLink};
+use crate::{BatchTotals, DropReason};
 
 /// The batches that one pass over the spool may drop.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use forwarder::WallTime;
 use forwarder::wire::SendSeq;
 
 use super::{SameEpochDeliveries, SpoolTransaction};
+use crate::backlog::SpoolLink;
 use crate::ids::BatchDeliveryState::Unacknowledged;
 use crate::ids::{BatchRowId, LinkRowId};
 use crate::tables::losses::{self, InputLoss};
@@ -14,7 +15,7 @@ use crate::tables::tally::TallyAccount;
 use crate::tables::{evicted, links, unacknowledged};
 use crate::unacked::ResentBatch;
 use crate::unacked::ledger::{AckWaitOutcome, EndToEndAckDecision};
-use crate::{BatchTotals, DeletedUnackedMetrics, DropReason, SpoolLink, SpoolLinkConfig};
+use crate::{BatchTotals, DeletedUnackedMetrics, DropReason, SpoolLinkConfig};
 
 impl<'a> SpoolTransaction<'a> {
     /// Writes the next `decisions` of the ledgers. Skips batches that a command has requeued in the meantime.

@@ -10,7 +10,7 @@ fn sampled_spool(config: SpoolConfig) -> Spool {
     hold_batches(&mut spool, 0..SAMPLED_BATCHES);
     run_for_seconds(&mut spool, 300);
 
-    assert_eq!(line_count(spool.table_cache.compactor.compacted), SAMPLED_BATCHES * LINES_PER_BATCH);
+    assert_eq!(line_count(spool.store.table_cache.compactor.compacted), SAMPLED_BATCHES * LINES_PER_BATCH);
     spool
 }
 

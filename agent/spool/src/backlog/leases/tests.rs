@@ -3,6 +3,7 @@ use std::time::Duration;
 use tokio::time::advance;
 
 use super::*;
+use crate::backlog::lease_key;
 
 /// One batch in the lease may be causing the failure. It must not keep the others in backoff forever.
 #[tokio::test(start_paused = true)]

@@ -8,18 +8,6 @@
 //! id that advances as batches age. Each lane has a cursor. A link in strict order has only the backlog lane and no
 //! border. With per-site ordering, individual rows may overtake in the fresh lane; see `overtaking.rs`.
 
-pub(super) mod freshness;
-mod lanes;
-mod leasing;
-mod overtaking;
-mod pacing;
-pub(super) mod read_ahead;
-pub(super) mod recent;
-mod retries;
-mod span;
-mod table;
-pub(super) mod unacked_summary;
-
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -30,15 +18,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use self::overtaking::SiteOvertakingTracker;
-use self::span::{LeasableRowSpan, LeasableRowSpanKind};
-use self::table::{LanePair, LeaseTable, LeasedRows, first_row_of_lease};
-use self::unacked_summary::UnackedSummary;
+use super::overtaking::SiteOvertakingTracker;
+use super::span::{LeasableRowSpan, LeasableRowSpanKind};
+use super::table::{LanePair, LeaseTable, LeasedRows, first_row_of_lease};
+use super::unacked_summary::UnackedSummary;
 use crate::LeasedBatch;
 use crate::ids::{BatchRowId, LinkIndex};
-
-#[cfg(test)]
-pub(super) use self::table::lease_key;
 
 /// The link index used for leases that no longer belong to a link.
 const RETIRED_LINK_INDEX: LinkIndex = LinkIndex(usize::MAX);
@@ -46,31 +31,31 @@ const RETIRED_LINK_INDEX: LinkIndex = LinkIndex(usize::MAX);
 /// The leases of one link. A lease is identified by its first row, so a batch keeps its key when it is released and
 /// leased again.
 #[derive(Debug)]
-pub(super) struct LinkLeases {
+pub(crate) struct LinkLeases {
     /// The link's name, for the log.
-    name: String,
+    pub(super) name: String,
     /// The link's index in the current configuration, or [`RETIRED_LINK_INDEX`]. Set by the spool thread.
-    index: AtomicUsize,
+    pub(super) index: AtomicUsize,
     /// The lane for newly committed batches.
-    lane_for_new_batches: Lane,
-    table: Mutex<LeaseTable>,
+    pub(super) lane_for_new_batches: Lane,
+    pub(super) table: Mutex<LeaseTable>,
     /// The last row committed for the link.
-    last_committed: AtomicI64,
+    pub(super) last_committed: AtomicI64,
     /// Whether the backlog lane has no connection, so that the fresh lane has to carry the backlog, too.
-    is_backlog_disconnected: AtomicBool,
+    pub(super) is_backlog_disconnected: AtomicBool,
     /// Notified when a lease is released or goes into retry backoff.
-    release_signals: LanePair<Notify>,
-    pub(super) unacked_summary: Mutex<UnackedSummary>,
+    pub(super) release_signals: LanePair<Notify>,
+    pub(crate) unacked_summary: Mutex<UnackedSummary>,
     /// Set by the link if its database needs no replays.
-    pub(super) is_hold_waived: AtomicBool,
+    pub(crate) is_hold_waived: AtomicBool,
     /// Set by the link when it starts.
-    pub(super) pacer: Mutex<CatchUpPacer>,
+    pub(crate) pacer: Mutex<CatchUpPacer>,
 }
 
 impl LinkLeases {
     /// Creates the leases for a link with batches queued up to row `last_committed`. Rows after `border` are fresh.
     /// Without a border, the link keeps strict order.
-    pub(super) fn new(name: &str, last_committed: BatchRowId, border: Option<BatchRowId>) -> Self {
+    pub(crate) fn new(name: &str, last_committed: BatchRowId, border: Option<BatchRowId>) -> Self {
         let is_ordered = border.is_none();
         let backoff_policy = if is_ordered {
             BackoffPolicy::IN_ORDER
@@ -113,17 +98,17 @@ impl LinkLeases {
     }
 
     /// The current link index. `None` after [`Self::retire`].
-    pub(super) fn index(&self) -> Option<LinkIndex> {
+    pub(crate) fn index(&self) -> Option<LinkIndex> {
         let index = LinkIndex(self.index.load(Ordering::Acquire));
         if index == RETIRED_LINK_INDEX { None } else { Some(index) }
     }
 
-    pub(super) fn set_index(&self, index: LinkIndex) {
+    pub(crate) fn set_index(&self, index: LinkIndex) {
         self.index.store(index.0, Ordering::Release);
     }
 
     /// Ends all leases, because a reload removed the link or replaced its leases. Later responses are ignored.
-    pub(super) fn retire(&self) {
+    pub(crate) fn retire(&self) {
         self.set_index(RETIRED_LINK_INDEX);
 
         let empty_table = Self::new(&self.name, BatchRowId::NONE, None).table.into_inner();
@@ -131,24 +116,24 @@ impl LinkLeases {
     }
 
     /// The lane for newly committed batches.
-    pub(super) fn lane_for_new_batches(&self) -> Lane {
+    pub(crate) fn lane_for_new_batches(&self) -> Lane {
         self.lane_for_new_batches
     }
 
     /// Wakes the sources of both lanes.
-    fn wake_sources(&self) {
+    pub(crate) fn wake_sources(&self) {
         for lane in Lane::ALL {
             self.release_signals[lane].notify_one();
         }
     }
 
     /// Records that rows up to `last` are committed.
-    pub(super) fn on_commit(&self, last: BatchRowId) {
+    pub(crate) fn on_commit(&self, last: BatchRowId) {
         self.last_committed.fetch_max(last.0, Ordering::AcqRel);
     }
 
     /// Whether a batch of `lane` can be leased now.
-    pub(super) fn has_leasable_batch(&self, lane: Lane) -> bool {
+    pub(crate) fn has_leasable_batch(&self, lane: Lane) -> bool {
         let table = self.table.lock();
         let has_unread_rows = !table.is_cursor_at_end(lane, self.last_committed());
         let has_late_rows = lane == Lane::Backlog && !table.late_rows.is_empty();
@@ -156,7 +141,7 @@ impl LinkLeases {
     }
 
     /// Whether the link needs its backlog lane, because a batch is queued or in flight there.
-    pub(super) fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         let has_unsent = self.has_unsent(Lane::Backlog);
         let table = self.table.lock();
         has_unsent
@@ -165,7 +150,7 @@ impl LinkLeases {
     }
 
     /// The leases in flight that were sent as backlog, and the last row that was sent as fresh.
-    pub(super) fn backlog_in_flight(&self) -> (Vec<RangeInclusive<BatchRowId>>, BatchRowId) {
+    pub(crate) fn backlog_in_flight(&self) -> (Vec<RangeInclusive<BatchRowId>>, BatchRowId) {
         let table = self.table.lock();
         let sent_rows = ..=table.last_sent.backlog;
         let leases = table
@@ -177,13 +162,13 @@ impl LinkLeases {
     }
 
     /// Whether `lane` has a batch that is queued or read ahead.
-    pub(super) fn has_unsent(&self, lane: Lane) -> bool {
+    pub(crate) fn has_unsent(&self, lane: Lane) -> bool {
         self.has_leasable_batch(lane) || !self.table.lock().ready[lane].is_empty()
     }
 
     /// If nothing new is queued, advances the cursor so that the next lease starts at `next`, the first uncommitted
     /// row.
-    pub(super) fn advance_idle_cursor(&self, next: BatchRowId) {
+    pub(crate) fn advance_idle_cursor(&self, next: BatchRowId) {
         let mut table = self.table.lock();
         let cursor = table.cursors[self.lane_for_new_batches];
         if self.last_committed() <= cursor {
@@ -192,13 +177,13 @@ impl LinkLeases {
     }
 
     /// Every new row up to this one has been leased or was never queued for this link.
-    pub(super) fn new_batch_cursor(&self) -> BatchRowId {
+    pub(crate) fn new_batch_cursor(&self) -> BatchRowId {
         self.table.lock().cursors[self.lane_for_new_batches]
     }
 
     /// Records that some rows between `first` and `last` are now queued, although later rows may already have been
     /// leased. Existing leases are kept.
-    pub(super) fn rewind_for_requeued_rows(&self, first: BatchRowId, last: BatchRowId) {
+    pub(crate) fn rewind_for_requeued_rows(&self, first: BatchRowId, last: BatchRowId) {
         let mut table = self.table.lock();
         table.cancel_overtaking(first, last.max(self.last_committed()));
 
@@ -223,7 +208,7 @@ impl LinkLeases {
     }
 
     /// Requeues the previously confirmed `rows`, in order and in the backlog lane.
-    pub(super) fn on_rows_replayed(&self, rows: &[BatchRowId]) {
+    pub(crate) fn on_rows_replayed(&self, rows: &[BatchRowId]) {
         let border = self.table.lock().border;
         let (old_rows, recent_rows) = rows.split_at(rows.partition_point(|&row| row <= border));
 
@@ -238,7 +223,7 @@ impl LinkLeases {
     }
 
     /// The number of rows that are read ahead, leased, released or in backoff. `None` if other rows are also queued.
-    pub(super) fn queued_row_count_if_known(&self) -> Option<u64> {
+    pub(crate) fn queued_row_count_if_known(&self) -> Option<u64> {
         let table = self.table.lock();
         let are_all_rows_read = table.late_rows.is_empty()
             && !table.has_postponed_rows
@@ -253,17 +238,17 @@ impl LinkLeases {
     }
 
     /// Waits until a lease is released or goes into backoff. Cancel-safe. Only one task per lane may wait.
-    pub(super) async fn wait_for_release(&self, lane: Lane) {
+    pub(crate) async fn wait_for_release(&self, lane: Lane) {
         self.release_signals[lane].notified().await;
     }
 
     /// The last row that may be queued.
-    pub(super) fn last_committed(&self) -> BatchRowId {
+    pub(crate) fn last_committed(&self) -> BatchRowId {
         BatchRowId(self.last_committed.load(Ordering::Acquire))
     }
 
     /// The rows that `lane` leases from next: the oldest released lease, or else rows that were never leased.
-    pub(super) fn next_rows_to_lease(&self, lane: Lane) -> LeasableRowSpan {
+    pub(crate) fn next_rows_to_lease(&self, lane: Lane) -> LeasableRowSpan {
         let table = self.table.lock();
         let next = table.cursors[lane].next();
         let is_at_end = table.is_cursor_at_end(lane, self.last_committed());
@@ -311,7 +296,7 @@ impl LinkLeases {
     }
 
     /// Records the leases created from `span`. `batches` must contain all of them.
-    pub(super) fn record_leases(&self, span: &LeasableRowSpan, batches: &[LeasedBatch]) {
+    pub(crate) fn record_leases(&self, span: &LeasableRowSpan, batches: &[LeasedBatch]) {
         let mut table = self.table.lock();
 
         // A corrupt page may yield ids outside the span, so those prove nothing.
@@ -351,7 +336,7 @@ impl LinkLeases {
     }
 
     /// Ends a lease because the next hop has responded. Returns its rows.
-    pub(super) fn end_lease(&self, key: LeaseKey) -> Option<RangeInclusive<BatchRowId>> {
+    pub(crate) fn end_lease(&self, key: LeaseKey) -> Option<RangeInclusive<BatchRowId>> {
         let first = first_row_of_lease(key);
         let mut table = self.table.lock();
         table.retry_queue.end_failure_streak(key, Instant::now());
@@ -363,7 +348,7 @@ impl LinkLeases {
     }
 
     /// Records that the outcomes for the leases on `rows` are committed.
-    pub(super) fn on_outcomes_committed(&self, rows: &RangeInclusive<BatchRowId>) {
+    pub(crate) fn on_outcomes_committed(&self, rows: &RangeInclusive<BatchRowId>) {
         let mut table = self.table.lock();
         while let Some((&first, _)) = table.awaiting_commit.range(rows.clone()).next() {
             table.awaiting_commit.remove(&first);
@@ -371,18 +356,18 @@ impl LinkLeases {
     }
 
     /// The rows of a lease that has not ended.
-    pub(super) fn leased_rows(&self, key: LeaseKey) -> Option<RangeInclusive<BatchRowId>> {
+    pub(crate) fn leased_rows(&self, key: LeaseKey) -> Option<RangeInclusive<BatchRowId>> {
         let first = first_row_of_lease(key);
         self.table.lock().in_flight.get(&first).map(|rows| first..=rows.last)
     }
 
     /// Whether row `id` is in flight: it is leased, or its outcome is not committed yet.
-    pub(super) fn is_in_flight(&self, id: BatchRowId) -> bool {
+    pub(crate) fn is_in_flight(&self, id: BatchRowId) -> bool {
         self.table.lock().is_in_flight(id)
     }
 
     /// Whether the link has the lines of row `id` in memory, because they are read ahead or in flight.
-    pub(super) fn is_in_memory(&self, id: BatchRowId) -> bool {
+    pub(crate) fn is_in_memory(&self, id: BatchRowId) -> bool {
         let table = self.table.lock();
         table.is_in_flight(id) || table.find_read_ahead_batch(id).is_some()
     }

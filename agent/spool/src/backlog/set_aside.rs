@@ -12,11 +12,13 @@ use forwarder::{BackoffPolicy, Lane};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
+use crate::backlog::{Backlog, SpoolLink};
 use crate::ids::BatchDeliveryState::SetAside;
 use crate::ids::{BatchRowId, LinkIndex, LinkRowId};
+use crate::store::{CachedTableState, Store};
 use crate::tables::{leased_batch, set_aside};
 use crate::transaction::SetAsideBatchEvent;
-use crate::{LeasedBatch, Spool, SpoolError, SpoolLink};
+use crate::{LeasedBatch, SpoolConfig, SpoolError};
 
 /// The exponential backoff between retries of set-aside batches.
 const SET_ASIDE_BACKOFF: BackoffPolicy = BackoffPolicy {
@@ -131,7 +133,7 @@ pub(crate) struct SetAsideRequeue {
     after: BatchRowId,
 }
 
-impl Spool {
+impl Backlog {
     /// Whether a lane of `link` has a queued batch, or a set-aside batch that is due for a retry.
     pub(crate) fn can_lease(&self, link: LinkIndex, lane: Lane) -> bool {
         let SpoolLink { leases, retries, .. } = &self.links[link];
@@ -141,14 +143,20 @@ impl Spool {
     }
 
     /// Leases a set-aside batch that is due. It counts as set aside until the next hop responds.
-    pub(crate) fn lease_set_aside(&mut self, link: LinkIndex) -> Result<Option<LeasedBatch>, SpoolError> {
+    pub(crate) fn lease_set_aside(
+        &mut self,
+        db: &Connection,
+        config: &SpoolConfig,
+        table_cache: &mut CachedTableState,
+        link: LinkIndex,
+    ) -> Result<Option<LeasedBatch>, SpoolError> {
         let now = Instant::now();
         let SpoolLink { id: link_id, leases, retries } = &mut self.links[link];
         let Some(reason) = retries.rejection_due_for_retry(now).map(str::to_owned) else {
             return Ok(None);
         };
 
-        let Some(id) = select_probe_batch(&self.db, *link_id, &reason, retries.next_probe_position(&reason))?
+        let Some(id) = select_probe_batch(db, *link_id, &reason, retries.next_probe_position(&reason))?
         else {
             retries.remove_reason(&reason);
             return Ok(None);
@@ -160,16 +168,15 @@ impl Spool {
             return Ok(None);
         }
 
-        let names = &mut self.table_cache.names;
-        let bodies = &mut self.table_cache.body_readers.general;
-        let Some(batch) = leased_batch::read_single_batch(&self.db, names, bodies, *link_id, SetAside, id)?
-        else {
-            self.in_memory.corrupt_batches.insert(id);
+        let names = &mut table_cache.names;
+        let bodies = &mut table_cache.body_readers.general;
+        let Some(batch) = leased_batch::read_single_batch(db, names, bodies, *link_id, SetAside, id)? else {
+            self.corrupt_batches.insert(id);
             return Ok(None);
         };
 
         leases.lease_for_retry(id);
-        tracing::debug!(batch = %id, link = self.config.links[link].name, "retrying a set-aside batch");
+        tracing::debug!(batch = %id, link = config.links[link].name, "retrying a set-aside batch");
         Ok(Some(LeasedBatch { first: id, last: id, batch }))
     }
 
@@ -181,87 +188,84 @@ impl Spool {
                 SetAsideBatchEvent::SetAside(reason) => retries.on_rejection(&reason, Instant::now()),
                 SetAsideBatchEvent::Delivered(reason) => {
                     retries.remove_reason(&reason);
-                    self.maintenance.pending_requeues.push(SetAsideRequeue {
-                        link,
-                        reason,
-                        after: BatchRowId::NONE,
-                    });
+                    self.pending_requeues
+                        .push(SetAsideRequeue { link, reason, after: BatchRowId::NONE });
                 }
             }
         }
     }
+}
 
-    /// Returns set-aside batches of `link` to its backlog. Each is leased separately, so that another rejection affects
-    /// only that batch.
-    pub(crate) fn requeue_set_aside(
-        &mut self,
-        link_id: LinkRowId,
-        ids: &[BatchRowId],
-    ) -> Result<(), SpoolError> {
-        self.transact(|transaction| {
-            for &id in ids {
-                transaction.move_delivery(link_id, link_id, SetAside, id)?;
-            }
-            Ok(())
-        })?;
-
-        self.on_batches_requeued(ids.first().copied());
-        if let Some(link) = self.links.iter().find(|link| link.id == link_id) {
-            link.leases.requeue_set_aside_rows(ids);
+/// Returns set-aside batches of `link` to its backlog. Each is leased separately, so that another rejection affects
+/// only that batch.
+pub(crate) fn requeue_set_aside(
+    store: &mut Store,
+    link_id: LinkRowId,
+    ids: &[BatchRowId],
+) -> Result<(), SpoolError> {
+    store.transact(|transaction| {
+        for &id in ids {
+            transaction.move_delivery(link_id, link_id, SetAside, id)?;
         }
         Ok(())
-    }
+    })?;
 
-    /// Records that old batches have joined a backlog. Those from `first_set_aside` onward were set aside, so they are
-    /// not compacted yet.
-    pub(crate) fn on_batches_requeued(&mut self, first_set_aside: Option<BatchRowId>) {
-        if let Some(first) = first_set_aside {
-            self.table_cache.compactor.schedule_rescan_from(first);
+    on_batches_requeued(store, ids.first().copied());
+    if let Some(link) = store.backlog.links.iter().find(|link| link.id == link_id) {
+        link.leases.requeue_set_aside_rows(ids);
+    }
+    Ok(())
+}
+
+/// Records that old batches have joined a backlog. Those from `first_set_aside` onward were set aside, so they are
+/// not compacted yet.
+pub(crate) fn on_batches_requeued(store: &mut Store, first_set_aside: Option<BatchRowId>) {
+    if let Some(first) = first_set_aside {
+        store.table_cache.compactor.schedule_rescan_from(first);
+    }
+    store.space.budget.reset_link_state();
+    store.refresh_usage();
+}
+
+/// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
+pub(crate) fn continue_set_aside_requeue(store: &mut Store) -> Result<(), SpoolError> {
+    let Some(requeue) = store.backlog.pending_requeues.pop() else {
+        return Ok(());
+    };
+
+    // Each batch is requeued once. If it is rejected again, it stays set aside.
+    match requeue_next_set_aside_slice(store, &requeue) {
+        Ok(Some(after)) => store
+            .backlog
+            .pending_requeues
+            .push(SetAsideRequeue { after, ..requeue }),
+        Ok(None) => {}
+        Err(error) => {
+            // Schedule another probe. Retrying on every tick would block the maintenance that frees space.
+            store.backlog.links[requeue.link]
+                .retries
+                .on_rejection(&requeue.reason, Instant::now());
+            return Err(error);
         }
-        self.budget.reset_link_state();
-        self.refresh_usage();
     }
+    Ok(())
+}
 
-    /// Moves the next batches of `requeue` to the backlog. Returns the last id, or `None` if none were left.
-    fn requeue_next_set_aside_slice(
-        &mut self,
-        requeue: &SetAsideRequeue,
-    ) -> Result<Option<BatchRowId>, SpoolError> {
-        let link = self.links[requeue.link].id;
-        let ids = set_aside::find_set_aside(
-            &self.db,
-            link,
-            Some(&requeue.reason),
-            requeue.after,
-            MAX_REQUEUES_PER_TRANSACTION,
-        )?;
-        self.requeue_set_aside(link, &ids)?;
-        Ok(ids.last().copied())
-    }
-
-    /// Returns set-aside batches to the backlog if the next hop accepted one with the same reason.
-    pub(crate) fn continue_set_aside_requeue(&mut self) -> Result<(), SpoolError> {
-        let Some(requeue) = self.maintenance.pending_requeues.pop() else {
-            return Ok(());
-        };
-
-        // Each batch is requeued once. If it is rejected again, it stays set aside.
-        match self.requeue_next_set_aside_slice(&requeue) {
-            Ok(Some(after)) => self
-                .maintenance
-                .pending_requeues
-                .push(SetAsideRequeue { after, ..requeue }),
-            Ok(None) => {}
-            Err(error) => {
-                // Schedule another probe. Retrying on every tick would block the maintenance that frees space.
-                self.links[requeue.link]
-                    .retries
-                    .on_rejection(&requeue.reason, Instant::now());
-                return Err(error);
-            }
-        }
-        Ok(())
-    }
+/// Moves the next batches of `requeue` to the backlog. Returns the last id, or `None` if none were left.
+fn requeue_next_set_aside_slice(
+    store: &mut Store,
+    requeue: &SetAsideRequeue,
+) -> Result<Option<BatchRowId>, SpoolError> {
+    let link = store.backlog.links[requeue.link].id;
+    let ids = set_aside::find_set_aside(
+        &store.db,
+        link,
+        Some(&requeue.reason),
+        requeue.after,
+        MAX_REQUEUES_PER_TRANSACTION,
+    )?;
+    requeue_set_aside(store, link, &ids)?;
+    Ok(ids.last().copied())
 }
 
 /// Selects one of the batches that `link` has set aside for `reason`, near the relative `position` from 0 to 1.

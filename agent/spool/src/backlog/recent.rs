@@ -5,10 +5,11 @@ use std::collections::VecDeque;
 
 use forwarder::Batch;
 
+use crate::LinkSet;
+use crate::backlog::SpoolLink;
+use crate::backlog::span::LeasableRowSpan;
 use crate::ids::{BatchRowId, LinkIndex};
-use crate::leases::span::LeasableRowSpan;
 use crate::tables::leased_batch::LeasedBatchCollector;
-use crate::{LinkSet, SpoolLink};
 
 /// Maximum cache size, as the total [`Batch::weight`].
 const MAX_CACHE_BYTES: usize = 4 * 1024 * 1024;

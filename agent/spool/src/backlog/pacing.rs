@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use forwarder::pace::BacklogState;
 use forwarder::{Lane, WallTime};
+use rusqlite::Connection;
 
 use super::LinkLeases;
+use crate::backlog::{Backlog, SpoolLink};
 use crate::ids::{BatchRowId, LinkIndex};
 use crate::tables::backlog_sample::{self, SampledBatch};
-use crate::{Spool, SpoolError, SpoolLink};
+use crate::{SpoolConfig, SpoolError};
 
 /// whisper writes an older point straight into a coarser archive, if its finest archive has the usual length of a day.
 const FINEST_ARCHIVE: Duration = Duration::from_secs(24 * 3600);
@@ -20,9 +22,14 @@ const MAX_TIME_FOR_MARGIN: Duration = Duration::from_secs(150);
 /// The number of batches from which the time span of a backlog is estimated.
 const SAMPLED_BATCHES: i64 = 64;
 
-impl Spool {
+impl Backlog {
     /// Measures the backlog lane of `link`, which has `lines` queued.
-    pub(crate) fn measure_backlog(&self, link: LinkIndex, lines: u64) -> Result<BacklogState, SpoolError> {
+    pub(crate) fn measure_backlog(
+        &self,
+        db: &Connection,
+        link: LinkIndex,
+        lines: u64,
+    ) -> Result<BacklogState, SpoolError> {
         let SpoolLink { id, leases, .. } = &self.links[link];
         if !leases.has_unsent(Lane::Backlog) {
             return Ok(BacklogState::default());
@@ -30,11 +37,11 @@ impl Spool {
 
         // Batches that were sent as fresh stay queued until their receipts arrive.
         let border = leases.table.lock().border;
-        let newest = backlog_sample::newest_batches(&self.db, *id, border)?;
+        let newest = backlog_sample::newest_batches(db, *id, border)?;
         let last = newest.into_iter().find(|&batch| !leases.is_in_flight(batch));
 
         let rows = BatchRowId::MIN..=last.unwrap_or(BatchRowId::NONE);
-        let samples = backlog_sample::read_evenly_spaced(&self.db, *id, rows, SAMPLED_BATCHES)?;
+        let samples = backlog_sample::read_evenly_spaced(db, *id, rows, SAMPLED_BATCHES)?;
         Ok(BacklogState {
             lines,
             accepted_within: estimate_time_span(&samples),
@@ -44,15 +51,20 @@ impl Spool {
 
     /// Lets a backlog that is older than a day continue with what whisper's finest archive can still take. In its own
     /// order, every batch would arrive as old as the outage was long.
-    pub(crate) fn postpone_batches_older_than_a_day(&mut self, now: WallTime) -> Result<(), SpoolError> {
-        for (link, config) in self.links.iter().zip(&self.config.links) {
+    pub(crate) fn postpone_batches_older_than_a_day(
+        &mut self,
+        db: &Connection,
+        config: &SpoolConfig,
+        now: WallTime,
+    ) -> Result<(), SpoolError> {
+        for (link, config) in self.links.iter().zip(&config.links) {
             link.leases
                 .table
                 .lock()
                 .return_to_postponed_rows(link.leases.last_committed());
             if config.fresh_first
                 && link.leases.has_unsent(Lane::Backlog)
-                && let Some(row) = self.find_row_to_skip_to(link, config.max_age, now)?
+                && let Some(row) = self.find_row_to_skip_to(db, link, config.max_age, now)?
             {
                 link.leases.postpone_backlog_before(row);
             }
@@ -62,12 +74,13 @@ impl Spool {
 
     fn find_row_to_skip_to(
         &self,
+        db: &Connection,
         link: &SpoolLink,
         max_age: Option<Duration>,
         now: WallTime,
     ) -> Result<Option<BatchRowId>, SpoolError> {
         let rows = link.leases.unsent_backlog_rows();
-        let Some(next) = backlog_sample::first_batch(&self.db, link.id, &rows)? else {
+        let Some(next) = backlog_sample::first_batch(db, link.id, &rows)? else {
             return Ok(None);
         };
 
@@ -78,14 +91,13 @@ impl Spool {
             return Ok(None);
         }
 
-        let first_within =
-            |age| backlog_sample::first_accepted_since(&self.db, link.id, rows.clone(), now - age);
+        let first_within = |age| backlog_sample::first_accepted_since(db, link.id, rows.clone(), now - age);
         let Some(first_of_day) = first_within(FINEST_ARCHIVE)? else {
             return Ok(None);
         };
         let mut row = first_of_day;
         if let Some(first_safe) = first_within(safe_age)? {
-            let margin_lines = backlog_sample::count_lines(&self.db, link.id, first_of_day..first_safe)?;
+            let margin_lines = backlog_sample::count_lines(db, link.id, first_of_day..first_safe)?;
             if margin_lines > link.leases.pacer.lock().max_lines_within(MAX_TIME_FOR_MARGIN) {
                 row = first_safe;
             }

@@ -11,16 +11,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use forwarder::WallTime;
+use held::HeldBatchSelector;
 use rusqlite::Connection;
 
 use crate::block::{BlockWriter, MAX_SEGMENTS_PER_BLOCK, SegmentContents};
 use crate::ids::{BatchDeliveryState, BatchRowId, LinkRowId};
 use crate::space::budget::SpoolWritePurpose;
+use crate::store::Store;
 use crate::tables::bodies::{self, BatchBodyReadersByLane};
 use crate::tables::compaction::{self, BodyToCompact, CompactionCandidate};
 use crate::tables::{segments, tally};
 use crate::{BatchTotals, Spool, SpoolError};
-use held::HeldBatchSelector;
 
 const MIB: u64 = 1024 * 1024;
 /// A batch is compacted after it has been queued for this many ticks.
@@ -394,257 +395,260 @@ impl OpenCompactionBlock {
 }
 
 impl Spool {
-    /// Refills the compaction budget, and frees the memory and disk space of old blocks. Call this about once per
-    /// second.
-    pub(crate) fn tick_compaction(&mut self) -> Result<(), SpoolError> {
-        let traffic_lines = tally::accepted_plus_delivered_lines(&self.db)?;
-        self.table_cache
-            .compactor
-            .tick(self.table_cache.next_id.previous(), traffic_lines);
-        self.table_cache.body_readers.evict_idle_entries();
-        self.compact_held_if_space_is_short()?;
-
-        if let Some(block) = self.next_expansion_candidate()? {
-            self.start_expansion_if_sparse(block)?;
-        }
-        Ok(())
-    }
-
-    /// Starts to compact held batches well before any would have to be evicted.
-    fn compact_held_if_space_is_short(&mut self) -> Result<(), SpoolError> {
-        if self.budget.usage.held_bytes == 0 {
-            return Ok(());
-        }
-
-        // Only the new batches are compacted here. The older ones usually expire before the spool reaches its soft limit.
-        let max_size_bytes = self.budget.limits.max_size_bytes;
-        if self.budget.is_low(max_size_bytes / 8) {
-            self.table_cache.compactor.held.on_space_shortage();
-        }
-
-        // If the disk cannot hold `max_size`, it would run short before the limit says so.
-        let possible_bytes = self
-            .disk_bytes_after_shrinking()?
-            .saturating_add(self.budget.usage.pages_bytes);
-        if possible_bytes < max_size_bytes {
-            self.table_cache.compactor.rescan_skipped_batches();
-        }
-        Ok(())
-    }
-
-    /// Compacts a slice within the rate limit. Returns whether more work may be ready.
-    pub(super) fn compact_within_rate_limit(&mut self) -> Result<bool, SpoolError> {
-        let compactor = &mut self.table_cache.compactor;
-        compactor.close_blocks_if_memory_is_short(&self.table_cache.body_readers);
-        if compactor.tick_budget == 0 || !compactor.has_work() {
-            return Ok(false);
-        }
-
-        let will_write = compactor.expanding.is_some() || compactor.due_group().is_some();
-        if will_write && !self.try_reserve_space(SpoolWritePurpose::Rewrite) {
-            self.table_cache.compactor.tick_budget = 0;
-            return Ok(false);
-        }
-
-        self.run_compaction_step()?;
-        Ok(true)
-    }
-
-    /// Lets compaction include the newest batches, because space is low. Returns whether it has work to do.
-    pub(crate) fn lift_compaction_limits(&mut self) -> bool {
-        // A salvage adds batches behind the compactor.
-        if !self.table_cache.salvages.is_empty() {
-            return false;
-        }
-
-        self.table_cache
-            .compactor
-            .lift_age_and_rate_limits(self.table_cache.next_id.previous());
-        self.table_cache.compactor.has_work()
-    }
-
-    /// Continues an expansion, compacts a group that is due, or scans for more batches.
-    pub(crate) fn run_compaction_step(&mut self) -> Result<(), SpoolError> {
-        let compactor = &mut self.table_cache.compactor;
-        if let Some((block, batches)) = compactor.expanding.take() {
-            return self.run_expansion_step(block, batches);
-        }
-
-        compactor.close_blocks_if_memory_is_short(&self.table_cache.body_readers);
-        let spare_bytes = compactor.spare_dictionary_bytes(&self.table_cache.body_readers);
-
-        // A limit drops the blocks of all groups together.
-        let group_count = compactor.groups.len().max(1) as u64;
-        let max_bytes = MAX_BLOCK_BYTES.min(self.budget.limits.max_open_blocks_bytes() / group_count);
-
-        let Some(links) = compactor.due_group().cloned() else {
-            return Ok(compactor.assign_batches_to_groups(&self.db)?);
-        };
-
-        // The group leaves the map while the transaction borrows the spool.
-        let mut group = compactor.groups.remove(&links).unwrap_or_default();
-        let result = self.compact_group(&links, &mut group, max_bytes, spare_bytes);
-        self.table_cache.compactor.groups.insert(links, group);
-        result
-    }
-
-    /// Replaces the bodies of the next batches in `group` with a segment, if there are enough. A block is closed at
-    /// `max_bytes`. Its series dictionary grows by at most `spare_bytes`.
-    fn compact_group(
-        &mut self,
-        links: &[LinkRowId],
-        group: &mut CompactionGroup,
-        max_bytes: u64,
-        spare_bytes: usize,
-    ) -> Result<(), SpoolError> {
-        let BatchesToCompact { contents, batches, cost, lines, accepted_at } =
-            group.read_segment_input(&self.db, links, &mut self.table_cache.body_readers)?;
-        let compactor = &mut self.table_cache.compactor;
-        compactor.tick_budget = compactor.tick_budget.saturating_sub(cost);
-
-        // Too few of the batches are left, so they wait for more.
-        if cost < compactor.min_segment_cost.div_ceil(2) {
-            for (id, batch_cost) in batches {
-                group.push(id, batch_cost);
-            }
-            return Ok(());
-        }
-
-        let max_dictionary_bytes = spare_bytes + group.dictionary_bytes();
-        let mut block = match group.block.take() {
-            Some(block) if block.can_extend(&self.db, accepted_at, max_bytes)? => block,
-            _ => {
-                // An interrupted expansion may have left a block with this id.
-                if segments::last_batch_in_block(&self.db, contents.first_batch_id())?.is_some() {
-                    return Ok(());
-                }
-
-                // An expanded block may have had the same id.
-                self.table_cache.body_readers.close_block(contents.first_batch_id());
-                let writer = BlockWriter::new(contents.first_batch_id());
-                OpenCompactionBlock {
-                    writer,
-                    started_at: accepted_at,
-                    cost: 0,
-                    bytes: 0,
-                    idle_ticks: 0,
-                }
-            }
-        };
-
-        let max_growth = max_dictionary_bytes - block.writer.reserved_dictionary_bytes();
-        let Some(segment) = block.writer.encode_segment(&contents, max_growth) else {
-            tracing::warn!(
-                batches = batches.len(),
-                "compacted batches failed verification, so they stay uncompacted; please report this"
-            );
-            return Ok(());
-        };
-        self.transact(|transaction| {
-            transaction.replace_bodies_with_segment(&block.writer.reader, &segment, &contents)
-        })?;
-
-        // After a failed commit the block stays closed, because its dictionary is ahead of the file.
-        block.cost += cost;
-        block.bytes += segment.bytes.len() as u64;
-        block.idle_ticks = 0;
-        group.block = Some(block);
-
-        let compactor = &mut self.table_cache.compactor;
-        let amount = BatchTotals {
-            batches: (batches.len() as u64).cast_signed(),
-            lines,
-            bytes: (segment.bytes.len() as u64).cast_signed(),
-        };
-        compactor.compacted = compactor.compacted.combine_fields(amount, i64::saturating_add);
-
-        self.refresh_usage();
-        Ok(())
-    }
-
-    /// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
-    /// set-aside batches.
-    fn next_expansion_candidate(&mut self) -> Result<Option<BatchRowId>, SpoolError> {
-        let Compactor { draining_blocks, last_inspected, expanding, .. } = &mut self.table_cache.compactor;
-        if expanding.is_some() || !self.table_cache.salvages.is_empty() {
-            return Ok(None);
-        }
-
-        for ticks in draining_blocks.values_mut() {
-            *ticks += 1;
-        }
-        if let Some((&block, _)) = draining_blocks
-            .iter()
-            .find(|(_, ticks)| **ticks > DRAIN_TIMEOUT_TICKS)
-        {
-            draining_blocks.remove(&block);
-            return Ok(Some(block));
-        }
-
-        if self.budget.usage.set_aside_bytes == 0 {
-            return Ok(None);
-        }
-        let next = segments::next_block(&self.db, *last_inspected)?;
-        *last_inspected = next.unwrap_or(BatchRowId::NONE);
-        Ok(next)
-    }
-
-    /// Starts to expand the remaining batches of `block` into separate bodies, if that saves space.
-    fn start_expansion_if_sparse(&mut self, block: BatchRowId) -> Result<(), SpoolError> {
-        let batches = compaction::batches_in_block(&self.db, block)?;
-        let expanded_bytes: u64 = batches
-            .iter()
-            .map(|batch| estimate_content_bytes(batch.raw_bytes) / BODY_COMPRESSION_RATIO)
-            .sum();
-        let block_bytes = segments::block_size_bytes(&self.db, block)?.unsigned_abs();
-
-        if expanded_bytes < block_bytes {
-            let ids = batches.into_iter().map(|batch| batch.id).collect();
-            self.table_cache.compactor.close_block(block);
-            self.table_cache.compactor.expanding = Some((block, ids));
-        }
-        Ok(())
-    }
-
-    /// Expands the first of `batches`, as far as one segment of `block` contains them.
-    fn run_expansion_step(
-        &mut self,
-        block: BatchRowId,
-        mut batches: VecDeque<BatchRowId>,
-    ) -> Result<(), SpoolError> {
-        let reader = &mut self.table_cache.body_readers.expansion;
-        let has_reached_first = match batches.front() {
-            Some(&first) => reader.decode_slice_toward(&self.db, block, first)?,
-            None => true,
-        };
-
-        if has_reached_first {
-            let count = 1 + batches
-                .iter()
-                .skip(1)
-                .take_while(|&&id| reader.has_decoded(id))
-                .count();
-            let ids: Vec<_> = batches.drain(..count.min(batches.len())).collect();
-            self.transact(|transaction| transaction.restore_bodies_from_block(block, &ids))?;
-            self.refresh_usage();
-        }
-
-        self.table_cache.compactor.expanding = if batches.is_empty() {
-            None
-        } else {
-            Some((block, batches))
-        };
-        Ok(())
-    }
-
     /// Compacts all queued batches, regardless of their number and age.
     #[cfg(test)]
     pub(crate) fn compact_all(&mut self) {
-        let compactor = &mut self.table_cache.compactor;
-        compactor.last_eligible = self.table_cache.next_id.previous();
+        let compactor = &mut self.store.table_cache.compactor;
+        compactor.last_eligible = self.store.table_cache.next_id.previous();
         compactor.tick_budget = u64::MAX;
         compactor.min_segment_cost = 1;
 
         while self.run_background_step(WallTime(0)).unwrap() {}
     }
+}
+
+/// Refills the compaction budget, and frees the memory and disk space of old blocks. Call this about once per
+/// second.
+pub(crate) fn tick_compaction(store: &mut Store) -> Result<(), SpoolError> {
+    let traffic_lines = tally::accepted_plus_delivered_lines(&store.db)?;
+    store
+        .table_cache
+        .compactor
+        .tick(store.table_cache.next_id.previous(), traffic_lines);
+    store.table_cache.body_readers.evict_idle_entries();
+    compact_held_if_space_is_short(store)?;
+
+    if let Some(block) = next_expansion_candidate(store)? {
+        start_expansion_if_sparse(store, block)?;
+    }
+    Ok(())
+}
+
+/// Starts to compact held batches well before any would have to be evicted.
+fn compact_held_if_space_is_short(store: &mut Store) -> Result<(), SpoolError> {
+    if store.space.budget.usage.held_bytes == 0 {
+        return Ok(());
+    }
+
+    // Only the new batches are compacted here. The older ones usually expire before the spool reaches its soft limit.
+    let max_size_bytes = store.space.budget.limits.max_size_bytes;
+    if store.space.budget.is_low(max_size_bytes / 8) {
+        store.table_cache.compactor.held.on_space_shortage();
+    }
+
+    // If the disk cannot hold `max_size`, it would run short before the limit says so.
+    let possible_bytes = store
+        .space
+        .disk_bytes_after_shrinking(&store.db)?
+        .saturating_add(store.space.budget.usage.pages_bytes);
+    if possible_bytes < max_size_bytes {
+        store.table_cache.compactor.rescan_skipped_batches();
+    }
+    Ok(())
+}
+
+/// Compacts a slice within the rate limit. Returns whether more work may be ready.
+pub(crate) fn compact_within_rate_limit(store: &mut Store) -> Result<bool, SpoolError> {
+    let compactor = &mut store.table_cache.compactor;
+    compactor.close_blocks_if_memory_is_short(&store.table_cache.body_readers);
+    if compactor.tick_budget == 0 || !compactor.has_work() {
+        return Ok(false);
+    }
+
+    let will_write = compactor.expanding.is_some() || compactor.due_group().is_some();
+    if will_write && !store.space.try_reserve_space(&store.db, SpoolWritePurpose::Rewrite) {
+        store.table_cache.compactor.tick_budget = 0;
+        return Ok(false);
+    }
+
+    run_compaction_step(store)?;
+    Ok(true)
+}
+
+/// Lets compaction include the newest batches, because space is low. Returns whether it has work to do.
+pub(crate) fn lift_compaction_limits(store: &mut Store) -> bool {
+    // A salvage adds batches behind the compactor.
+    if !store.table_cache.salvages.is_empty() {
+        return false;
+    }
+
+    store
+        .table_cache
+        .compactor
+        .lift_age_and_rate_limits(store.table_cache.next_id.previous());
+    store.table_cache.compactor.has_work()
+}
+
+/// Continues an expansion, compacts a group that is due, or scans for more batches.
+pub(crate) fn run_compaction_step(store: &mut Store) -> Result<(), SpoolError> {
+    let compactor = &mut store.table_cache.compactor;
+    if let Some((block, batches)) = compactor.expanding.take() {
+        return run_expansion_step(store, block, batches);
+    }
+
+    compactor.close_blocks_if_memory_is_short(&store.table_cache.body_readers);
+    let spare_bytes = compactor.spare_dictionary_bytes(&store.table_cache.body_readers);
+
+    // A limit drops the blocks of all groups together.
+    let group_count = compactor.groups.len().max(1) as u64;
+    let max_bytes = MAX_BLOCK_BYTES.min(store.space.budget.limits.max_open_blocks_bytes() / group_count);
+
+    let Some(links) = compactor.due_group().cloned() else {
+        return Ok(compactor.assign_batches_to_groups(&store.db)?);
+    };
+
+    // The group leaves the map while the transaction borrows the spool.
+    let mut group = compactor.groups.remove(&links).unwrap_or_default();
+    let result = compact_group(store, &links, &mut group, max_bytes, spare_bytes);
+    store.table_cache.compactor.groups.insert(links, group);
+    result
+}
+
+/// Replaces the bodies of the next batches in `group` with a segment, if there are enough. A block is closed at
+/// `max_bytes`. Its series dictionary grows by at most `spare_bytes`.
+fn compact_group(
+    store: &mut Store,
+    links: &[LinkRowId],
+    group: &mut CompactionGroup,
+    max_bytes: u64,
+    spare_bytes: usize,
+) -> Result<(), SpoolError> {
+    let BatchesToCompact { contents, batches, cost, lines, accepted_at } =
+        group.read_segment_input(&store.db, links, &mut store.table_cache.body_readers)?;
+    let compactor = &mut store.table_cache.compactor;
+    compactor.tick_budget = compactor.tick_budget.saturating_sub(cost);
+
+    // Too few of the batches are left, so they wait for more.
+    if cost < compactor.min_segment_cost.div_ceil(2) {
+        for (id, batch_cost) in batches {
+            group.push(id, batch_cost);
+        }
+        return Ok(());
+    }
+
+    let max_dictionary_bytes = spare_bytes + group.dictionary_bytes();
+    let mut block = match group.block.take() {
+        Some(block) if block.can_extend(&store.db, accepted_at, max_bytes)? => block,
+        _ => {
+            // An interrupted expansion may have left a block with this id.
+            if segments::last_batch_in_block(&store.db, contents.first_batch_id())?.is_some() {
+                return Ok(());
+            }
+
+            // An expanded block may have had the same id.
+            store.table_cache.body_readers.close_block(contents.first_batch_id());
+            let writer = BlockWriter::new(contents.first_batch_id());
+            OpenCompactionBlock {
+                writer,
+                started_at: accepted_at,
+                cost: 0,
+                bytes: 0,
+                idle_ticks: 0,
+            }
+        }
+    };
+
+    let max_growth = max_dictionary_bytes - block.writer.reserved_dictionary_bytes();
+    let Some(segment) = block.writer.encode_segment(&contents, max_growth) else {
+        tracing::warn!(
+            batches = batches.len(),
+            "compacted batches failed verification, so they stay uncompacted; please report this"
+        );
+        return Ok(());
+    };
+    store.transact(|transaction| {
+        transaction.replace_bodies_with_segment(&block.writer.reader, &segment, &contents)
+    })?;
+
+    // After a failed commit the block stays closed, because its dictionary is ahead of the file.
+    block.cost += cost;
+    block.bytes += segment.bytes.len() as u64;
+    block.idle_ticks = 0;
+    group.block = Some(block);
+
+    let compactor = &mut store.table_cache.compactor;
+    let amount = BatchTotals {
+        batches: (batches.len() as u64).cast_signed(),
+        lines,
+        bytes: (segment.bytes.len() as u64).cast_signed(),
+    };
+    compactor.compacted = compactor.compacted.combine_fields(amount, i64::saturating_add);
+
+    store.refresh_usage();
+    Ok(())
+}
+
+/// The next block that a few batches may be keeping alive: either it has stopped draining, or the spool has
+/// set-aside batches.
+fn next_expansion_candidate(store: &mut Store) -> Result<Option<BatchRowId>, SpoolError> {
+    let Compactor { draining_blocks, last_inspected, expanding, .. } = &mut store.table_cache.compactor;
+    if expanding.is_some() || !store.table_cache.salvages.is_empty() {
+        return Ok(None);
+    }
+
+    for ticks in draining_blocks.values_mut() {
+        *ticks += 1;
+    }
+    if let Some((&block, _)) = draining_blocks
+        .iter()
+        .find(|(_, ticks)| **ticks > DRAIN_TIMEOUT_TICKS)
+    {
+        draining_blocks.remove(&block);
+        return Ok(Some(block));
+    }
+
+    if store.space.budget.usage.set_aside_bytes == 0 {
+        return Ok(None);
+    }
+    let next = segments::next_block(&store.db, *last_inspected)?;
+    *last_inspected = next.unwrap_or(BatchRowId::NONE);
+    Ok(next)
+}
+
+/// Starts to expand the remaining batches of `block` into separate bodies, if that saves space.
+fn start_expansion_if_sparse(store: &mut Store, block: BatchRowId) -> Result<(), SpoolError> {
+    let batches = compaction::batches_in_block(&store.db, block)?;
+    let expanded_bytes: u64 = batches
+        .iter()
+        .map(|batch| estimate_content_bytes(batch.raw_bytes) / BODY_COMPRESSION_RATIO)
+        .sum();
+    let block_bytes = segments::block_size_bytes(&store.db, block)?.unsigned_abs();
+
+    if expanded_bytes < block_bytes {
+        let ids = batches.into_iter().map(|batch| batch.id).collect();
+        store.table_cache.compactor.close_block(block);
+        store.table_cache.compactor.expanding = Some((block, ids));
+    }
+    Ok(())
+}
+
+/// Expands the first of `batches`, as far as one segment of `block` contains them.
+fn run_expansion_step(
+    store: &mut Store,
+    block: BatchRowId,
+    mut batches: VecDeque<BatchRowId>,
+) -> Result<(), SpoolError> {
+    let reader = &mut store.table_cache.body_readers.expansion;
+    let has_reached_first = match batches.front() {
+        Some(&first) => reader.decode_slice_toward(&store.db, block, first)?,
+        None => true,
+    };
+
+    if has_reached_first {
+        let count = 1 + batches
+            .iter()
+            .skip(1)
+            .take_while(|&&id| reader.has_decoded(id))
+            .count();
+        let ids: Vec<_> = batches.drain(..count.min(batches.len())).collect();
+        store.transact(|transaction| transaction.restore_bodies_from_block(block, &ids))?;
+        store.refresh_usage();
+    }
+
+    store.table_cache.compactor.expanding = if batches.is_empty() {
+        None
+    } else {
+        Some((block, batches))
+    };
+    Ok(())
 }

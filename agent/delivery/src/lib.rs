@@ -1,27 +1,40 @@
-//! Tracks metrics beyond the next hop.
+//! The proof that a metric has reached its database.
 //!
-//! A receipt proves only that the next hop has a batch. A broker can still lose its queue, and Graphite can lose its
-//! cache. Three mechanisms cover the rest of the path:
+//! Like a TCP ACK, a receipt proves only that the next hop has a batch. A broker can still lose its queue, and Graphite its
+//! cache. This crate closes both gaps. The spool stores the facts, and this crate decides what they prove.
 //!
-//! | module | question | direction |
+//! **Two contracts.** On the *named queue*, any program may read, so the broker's receipt counts, as with Kafka's `acks=all`.
+//! On the mesh's *private queue*, only our readers do, so a batch is undelivered until one of them acknowledges it in a
+//! *reply*. Each message has a sequence number, and a reply lists ranges of them, like a selective ACK.
+//!
+//! **Somebody always holds a metric**, and lets go only when the next holder has said so:
+//!
+//! | the metric is | who holds it | until |
 //! |---|---|---|
-//! | `acks` | Has a reader received this batch from the broker, or must it be resent? | reader to agent |
-//! | `watermark` | Up to what time does the database have all metrics of a site? | agent to reader |
-//! | `replay` | Which delivered batches must be sent again, because Graphite may have lost them? | both |
+//! | accepted | the site's spool, as *queued* | the next hop's receipt |
+//! | in the private queue | the site's spool, as *unacknowledged* | a reader's reply |
+//! | in the named queue | the broker | the reader's ACK |
+//! | in carbon's cache | the site's spool as *held*, or else the spool of the node that wrote it | `replay_window` of unbroken contact |
+//! | in whisper | the database | |
 //!
-//! ```text
-//!          batches, and watermarks with replay progress
-//!  agent ------------------> data queue ------------------> reader --> database
-//!    ^                                                         |
-//!    '---------------------- reply queue <---------------------'
-//!          acknowledgements and replay requests
-//! ```
+//! **Evidence** is an observation that proves a loss or a fault. Silence is none, and only slows a link down. A gap before
+//! an acknowledged message causes a *resend*. A *break* in the contact with carbon, or a loss in its own reports, causes a
+//! *replay* of the held batches; without evidence of a restart, the replay is slower. Late data is followed by a
+//! *correction*, which sends the newest values again. What cannot be proved or repaired is listed as *unverified*.
 //!
-//! A reader is a consumer or a collecting agent, and the `reader` module connects its subscriptions to all three
-//! mechanisms. The batches themselves stay in the agent's spool, and an unacknowledged batch holds the watermark back.
+//! **A watermark promises** that everything a site accepted before that time is in the database, or is listed as lost or
+//! unverified. It travels with the metrics, and each node lowers it to its oldest queued or unacknowledged batch.
 //!
-//! With `graphite_web`, `carbon_cache` adapts the pace of backlogs and replays to the space in carbon's cache, and finds
-//! the losses that a relay hides.
+//! | module | job |
+//! |---|---|
+//! | `acks` | the replies, the choice between the two queues, and the window of unacknowledged messages |
+//! | `reader` | connects the subscriptions of a consumer or collecting agent to the other modules |
+//! | `watermark` | the incoming and outgoing watermarks, and the unverified ranges |
+//! | `replay` | the breaks, and the requests for their replays |
+//! | `carbon_cache` | reads carbon's reports from graphite-web: the space in its cache, and its losses |
+//! | `pace` | chooses how fast each link may catch up. `forwarder::pace` applies that |
+//! | [`peers`] | the clock, backlog and health that each sender reports |
+//! | `timeouts` | the timeouts that depend on each other |
 
 mod acks;
 mod carbon_cache;

@@ -14,16 +14,18 @@
 //! | accepted | the site's spool, as *queued* | the next hop's receipt |
 //! | in the private queue | the site's spool, as *unacknowledged* | a reader's reply |
 //! | in the named queue | the broker | the reader's ACK |
-//! | in carbon's cache | the site's spool as *held*, or else the spool of the node that wrote it | `replay_window` of unbroken contact |
-//! | in whisper | the database | |
+//! | in the memory of Graphite's daemon, carbon | the site's spool as *held*, or the consumer's if the site cannot replay | `replay_window` of unbroken contact |
+//! | in Graphite's files | the database | |
 //!
-//! **Evidence** is an observation that proves a loss or a fault. Silence is none, and only slows a link down. A gap before
-//! an acknowledged message causes a *resend*. A *break* in the contact with carbon, or a loss in its own reports, causes a
-//! *replay* of the held batches; without evidence of a restart, the replay is slower. Late data is followed by a
-//! *correction*, which sends the newest values again. What cannot be proved or repaired is listed as *unverified*.
+//! **Evidence** is an observation that proves a loss or a fault. A gap before an acknowledged message is evidence, and causes
+//! a *resend*; silence is not. carbon confirms no write, so *contact*, a connection on which it keeps responding, has to show
+//! that it has not crashed. Any *break* in that contact causes a *replay* of the held batches, as does a loss in carbon's own
+//! reports. Without evidence that carbon has restarted, its cache may be full, so the replay is slower. Graphite keeps the
+//! last value that it reads, so whatever arrives late is followed by a *correction* with the newest values.
 //!
-//! **A watermark promises** that everything a site accepted before that time is in the database, or is listed as lost or
-//! unverified. It travels with the metrics, and each node lowers it to its oldest queued or unacknowledged batch.
+//! **A watermark promises** that the database has read everything that a site accepted before that time, except for what is
+//! listed as lost, or as *unverified* if neither can be proved. It travels with the metrics. Each node lowers it to its
+//! oldest queued or unacknowledged batch, and stops it during a replay.
 //!
 //! | module | job |
 //! |---|---|
@@ -31,7 +33,7 @@
 //! | `reader` | connects the subscriptions of a consumer or collecting agent to the other modules |
 //! | `watermark` | the incoming and outgoing watermarks, and the unverified ranges |
 //! | `replay` | the breaks, and the requests for their replays |
-//! | `carbon_cache` | reads carbon's reports from graphite-web: the space in its cache, and its losses |
+//! | `carbon_cache` | reads the reports of carbon and its relays from graphite-web: cache space and losses |
 //! | `pace` | chooses how fast each link may catch up. `forwarder::pace` applies that |
 //! | [`peers`] | the clock, backlog and health that each sender reports |
 //! | `timeouts` | the timeouts that depend on each other |

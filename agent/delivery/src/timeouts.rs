@@ -21,6 +21,8 @@ const TRANSIT_MARGIN: Duration = Duration::from_secs(5);
 pub(crate) const MAX_RECEIPT_DELAY: Duration = Duration::from_secs(5);
 /// The usual time within which a line is committed when no producer is waiting for a receipt.
 pub(crate) const TYPICAL_COMMIT_DELAY: Duration = Duration::from_secs(1);
+/// The status shows an unverified range for this long. That period is unverified if a state file is unreadable.
+pub(crate) const UNVERIFIED_DISPLAY_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 // Watermarks
 

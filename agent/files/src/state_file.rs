@@ -45,6 +45,14 @@ pub fn load<T: DeserializeOwned + Default>(path: &Path, consequence: &str) -> Re
     })
 }
 
+/// Like [`load`], for a file whose loss needs no further record. It is therefore reported only once.
+pub fn load_or_default<T: DeserializeOwned + Default>(path: &Path, consequence: &str) -> T {
+    load(path, consequence).unwrap_or_else(|_| {
+        fs::remove_file(path).ok();
+        T::default()
+    })
+}
+
 /// Reads a JSON file without changing anything, as a command does. A missing file has the default content.
 pub fn read_json<T: DeserializeOwned + Default>(path: &Path) -> io::Result<T> {
     match fs::read(path) {

@@ -122,11 +122,20 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
     Ok(())
 }
 
+/// An unreadable state file must not hide the rest of the history.
+#[expect(clippy::print_stderr, reason = "the history itself goes to stdout")]
+fn or_warn<T: Default>(state: anyhow::Result<T>) -> T {
+    state.unwrap_or_else(|error| {
+        eprintln!("warning: this history is incomplete: {error:#}");
+        T::default()
+    })
+}
+
 impl OutageHistory {
     pub(super) fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
         let spool = ReadOnlySpool::open(dir)?;
         let losses = spool.losses()?;
-        let WatermarkFile { watermarks, sites } = WatermarkFile::read(dir)?;
+        let WatermarkFile { watermarks, sites } = or_warn(WatermarkFile::read(dir));
         let spool_ranges = spool
             .unverified_metrics()?
             .into_iter()
@@ -138,7 +147,7 @@ impl OutageHistory {
             spool_created_at: watermarks.spool_created_ms,
             gaps: sites.into_gaps(),
             downtimes: watermarks.downtimes,
-            restarts: DatabaseRecoveryHistory::read(dir)?.restarts,
+            restarts: or_warn(DatabaseRecoveryHistory::read(dir)).restarts,
             losses,
             rejections: collect_rejections(spool.link_reports()?),
         })

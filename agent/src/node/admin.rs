@@ -126,7 +126,7 @@ impl AdminStateStore {
     /// Loads the saved state from the spool directory `dir`.
     pub(super) fn load(dir: &Path) -> Self {
         let file = dir.join(ADMIN_STATE_FILE);
-        let state = state_file::load(&file, "any drain or link pause is cancelled").unwrap_or_default();
+        let state = state_file::load_or_default(&file, "any drain or link pause is cancelled");
         Self { file, desired: watch::Sender::new(state) }
     }
 

@@ -140,11 +140,12 @@ impl RunningNode {
         // The first replies that the jobs send and receive depend on this state.
         acks.private_queues.load(&dir).await;
         watermarks.reconfigure(Arc::clone(&self.setup.watermark_plan));
-        let saved_watermarks = WatermarkFile::load(&dir).unwrap_or_else(|file| {
-            watermarks.record_unreadable_state(file, clock.now());
-            WatermarkFile::default()
-        });
+        let load_result = WatermarkFile::load(&dir);
+        let saved_watermarks = load_result.clone().unwrap_or_default();
         watermarks.restore(saved_watermarks.watermarks.clone(), clock.now());
+        if let Err(file) = load_result {
+            watermarks.record_unreadable_state(file, clock.now());
+        }
         if saved_watermarks.watermarks.belongs_to(&self.setup.watermark_plan) {
             self.monitor.restore_site_history(saved_watermarks.sites.clone());
         }

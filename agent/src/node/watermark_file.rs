@@ -67,7 +67,9 @@ impl WatermarkFile {
 /// Records that the spool in `dir` was created at `now`. Watermark messages include this timestamp, so the next hops
 /// can detect a replaced spool.
 pub(super) async fn record_spool_creation(dir: &Path, now: WallTime) {
-    let mut file = WatermarkFile::load(dir).unwrap_or_default();
+    // An unreadable file is left for the start of the node, which reports it.
+    let Ok(mut file) = WatermarkFile::read(dir) else { return };
+
     let mut content = file.clone();
     content.watermarks.spool_created_ms = Some(now);
     file.update(dir, content).await;

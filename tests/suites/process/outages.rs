@@ -193,6 +193,10 @@ fn unreadable_state_files_are_kept_and_what_they_covered_is_unverified() {
         std::fs::write(fixture.spool_dir().join(name), "{ damaged").unwrap();
     }
 
+    let output = run_packetboat(["outages", "--dir", fixture.spool_dir().to_str().unwrap()]);
+    let warnings = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && file_names.iter().all(|name| warnings.contains(name)), "{output:?}");
+
     // The second start reads the files that the first one has written.
     for _ in 0..2 {
         let mut agent = fixture.start_agent(&topology);
@@ -205,6 +209,7 @@ fn unreadable_state_files_are_kept_and_what_they_covered_is_unverified() {
                 format!("{ranges}, {replayed} replayed"),
             )
         });
+        assert!(agent.status()["spool_created_ms"].is_i64());
         assert!(agent.terminate(TEST_TIMEOUT).success());
     }
 

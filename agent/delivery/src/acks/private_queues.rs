@@ -19,7 +19,7 @@ impl PrivateQueueStore {
     /// Reads the file in `dir`. Call this before any link starts.
     pub async fn load(&self, dir: &Path) {
         let path = dir.join(FILE_NAME);
-        let queues = state_file::load(&path, "the links start on the named queue").unwrap_or_default();
+        let queues = state_file::load_or_default(&path, "the links start on the named queue");
         *self.0.lock().await = (path, queues);
     }
 

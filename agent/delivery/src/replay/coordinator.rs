@@ -21,7 +21,7 @@ use super::state::{
     ContactBreakCause, DatabaseRecoveryHistory, GraphiteRestartRecord, Holder, ReplayRequestProgress,
     ReplaySourceState, RestartRecoveryState,
 };
-use crate::timeouts::{MAX_REPORT_WAIT, MAX_TIME_IN_CACHE};
+use crate::timeouts::{MAX_REPORT_WAIT, MAX_TIME_IN_CACHE, UNVERIFIED_DISPLAY_DURATION};
 
 /// The range that is listed as unverified if automatic replays are off.
 const UNVERIFIED_WINDOW: Duration = MAX_TIME_IN_CACHE;
@@ -86,21 +86,20 @@ impl ReplayCoordinator {
     }
 
     /// The history that replaces an unreadable `file`: a crash while every link was delivering. The breaks that were still
-    /// unrepaired are unknown, so the longest range that their replay can have had is unverified.
+    /// unrepaired are unknown, and may be old, so the whole period that the status shows is unverified.
     pub(super) fn assume_worst_history(
         &self,
         file: UnreadableFile,
         now: WallTime,
     ) -> DatabaseRecoveryHistory {
         let saved_at = file.modified_at.unwrap_or(now).min(now);
+        let range = TimeRange { first: saved_at - UNVERIFIED_DISPLAY_DURATION, last: now };
         let mut history = DatabaseRecoveryHistory::default();
 
         for (link, settings) in &self.plan.database_links {
-            let Some(window) = settings.window else { continue };
-            let range = TimeRange {
-                first: saved_at - window * (MAX_WINDOWS_PER_REPLAY + 1),
-                last: now,
-            };
+            if settings.window.is_none() {
+                continue;
+            }
 
             for server in settings.servers.iter().map(ToString::to_string) {
                 let mut restart = GraphiteRestartRecord::new(
@@ -122,12 +121,10 @@ impl ReplayCoordinator {
         }
 
         if self.plan.tracks_holders {
-            let holders = self
-                .plan
-                .manual_sources
-                .iter()
-                .map(|source| Holder::Node(source.agent.clone()));
-            history.held_by_ms = holders.map(|holder| (holder, saved_at)).collect();
+            let sources = self.plan.manual_sources.iter().filter(|source| source.can_replay);
+            history.held_by_ms = sources
+                .map(|source| (Holder::Node(source.agent.clone()), saved_at))
+                .collect();
         }
         history
     }

@@ -489,14 +489,15 @@ impl DatabaseRecoveryHistory {
 impl ReplayManager {
     /// Saves the state to `dir` until `stop`, and then records a clean stop.
     pub async fn save_until_stopped(self, dir: PathBuf, stop: CancellationToken) {
-        let mut saved_state = DatabaseRecoveryHistory::default();
+        let mut saved_state = None;
         let mut warnings = LogThrottle::default();
 
         loop {
             let state = DatabaseRecoveryHistory { has_stopped_cleanly: stop.is_cancelled(), ..self.state() };
-            if state != saved_state && !state.is_empty() {
+            let needs_file = !state.is_empty() || dir.join(STATE_FILE).exists();
+            if needs_file && saved_state.as_ref() != Some(&state) {
                 match state.save(&dir).await {
-                    Ok(()) => saved_state = state.clone(),
+                    Ok(()) => saved_state = Some(state.clone()),
                     Err(error) => {
                         let should_warn = warnings.record_failure(Instant::now(), STATE_FILE).is_some();
                         if should_warn {

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
 use super::reader_spools::ReaderSpoolLossDetector;
 use super::reconcile::BrokerQueuesToReconcile;
-use super::unverified::RANGE_MERGE_WINDOW;
 use super::{
     AgentDowntime, InboundFeedKey, MIN_RANGES_PER_FEED, OriginWatermarks, UnverifiedDeliveryReason,
     UnverifiedRange, WatermarkPlan, WatermarkTracker, WatermarkTrackerState,
 };
+use crate::timeouts::UNVERIFIED_DISPLAY_DURATION;
 
 /// Maximum number of ranges per run that a feed saves to disk.
 const MAX_SAVED_RANGES: usize = MIN_RANGES_PER_FEED;
@@ -89,13 +89,15 @@ impl WatermarkTracker {
         }
     }
 
-    /// Records that the saved state is lost, and with it the unverified ranges that the status was showing.
+    /// Records that the saved state is lost, and with it the unverified ranges that the status was showing. The spool
+    /// has lost its identity too, and gets a new one.
     pub fn record_unreadable_state(&self, file: UnreadableFile, now: WallTime) {
         let state = &mut *self.0.lock();
         let period = TimeRange {
-            first: file.modified_at.unwrap_or(now).min(now) - RANGE_MERGE_WINDOW,
+            first: file.modified_at.unwrap_or(now).min(now) - UNVERIFIED_DISPLAY_DURATION,
             last: now,
         };
+        state.spool_created_at = Some(now);
         state.unreadable_range = Some(UnverifiedRange::new(
             &state.plan.node,
             UnverifiedDeliveryReason::StateUnreadable,

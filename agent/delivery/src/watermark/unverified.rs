@@ -6,17 +6,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::DeletedUnackedMetrics;
 use topology::humanize::format_count;
 
+use crate::timeouts::UNVERIFIED_DISPLAY_DURATION;
+
 /// Maximum number of spools tracked per sender.
 const MAX_SPOOLS_PER_SENDER: usize = 8;
-/// A feed keeps one unrecorded range. It grows instead of being replaced while the status still shows it.
-pub(super) const RANGE_MERGE_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// A time range in which metrics from a node may be missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +125,7 @@ impl UnverifiedDeliveryReason {
 pub(super) struct FeedUnverifiedRanges {
     /// By creation time. [`WallTime::EPOCH`] stands for a spool that does not record it.
     spools: BTreeMap<WallTime, SenderSpoolGeneration>,
-    /// The latest range with unrecorded messages.
+    /// The latest range with unrecorded messages. It grows instead of being replaced while the status still shows it.
     unrecorded: Option<UnverifiedRange>,
     /// The latest range that the sender has reported.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -193,7 +192,7 @@ impl FeedUnverifiedRanges {
         now: WallTime,
     ) {
         if let Some(previous) = &self.unrecorded
-            && now.since(previous.detected_ms) < RANGE_MERGE_WINDOW
+            && now.since(previous.detected_ms) < UNVERIFIED_DISPLAY_DURATION
         {
             period = period.union(TimeRange { first: previous.first_ms, last: previous.last_ms });
             metrics = metrics.saturating_add(previous.metrics.unwrap_or(0));

@@ -121,7 +121,7 @@ impl ReplayQueue {
         let mut queue = Self { dir: dir.to_owned(), links: BTreeMap::new() };
         let consequence = "the unfinished replays are forgotten; repeat any `spool replay`";
         let requests: Vec<(LinkRowId, QueuedReplay)> =
-            state_file::load(&dir.join(QUEUE_FILE), consequence).unwrap_or_default();
+            state_file::load_or_default(&dir.join(QUEUE_FILE), consequence);
 
         for (link, mut request) in requests {
             // Only sending the lines again shows which later lines they have overwritten.

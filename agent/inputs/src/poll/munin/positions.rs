@@ -27,7 +27,7 @@ impl MuninHistoryPositions {
     pub fn load(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         let positions: BTreeMap<_, _> =
-            state_file::load(&path, "the last day is fetched from each munin-node again").unwrap_or_default();
+            state_file::load_or_default(&path, "the last day is fetched from each munin-node again");
         Self(Arc::new(MuninPositionFile { path, positions: positions.into() }))
     }
 

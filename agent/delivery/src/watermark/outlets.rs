@@ -75,27 +75,26 @@ impl NodeEgressRoute {
 
     /// Adds up a figure of several outlets, such as their backlogs. A metric that takes more than one of them counts once.
     pub fn count_each_metric_once(figures: &[(&Self, u64)]) -> u64 {
-        // Outlets with the same patterns get the same metrics, and those with other patterns get other metrics.
-        let mut routed = BTreeMap::<&str, BTreeMap<Vec<String>, u64>>::new();
-        let mut copied = BTreeMap::<&str, u64>::new();
+        // Three groups of outlets overlap: the routes, the copies of some metrics, and the copies of all. Within a group,
+        // outlets with the same patterns get the same metrics, and those with other patterns get other metrics.
+        let mut groups = BTreeMap::<_, BTreeMap<Vec<String>, u64>>::new();
         for &(outlet, figure) in figures {
-            let by_patterns = routed.entry(&outlet.queue).or_default();
-            let largest = if outlet.filter.is_copy {
-                copied.entry(&outlet.queue).or_default()
-            } else {
-                let patterns = outlet.filter.patterns.iter().map(ToString::to_string);
-                by_patterns.entry(patterns.collect()).or_default()
-            };
+            let LinkFilter { patterns, is_copy, .. } = &outlet.filter;
+            let copies_all = *is_copy && patterns.is_empty();
+            let group = groups.entry((&outlet.queue, is_copy, copies_all)).or_default();
+
+            let largest = group
+                .entry(patterns.iter().map(ToString::to_string).collect())
+                .or_default();
             *largest = figure.max(outlet.total_of_ring(figures)).max(*largest);
         }
 
-        let total_of_queue = |(queue, by_patterns): (&str, BTreeMap<_, u64>)| {
-            by_patterns
-                .values()
-                .sum::<u64>()
-                .max(copied.get(queue).copied().unwrap_or(0))
-        };
-        routed.into_iter().map(total_of_queue).sum()
+        let mut totals_by_queue = BTreeMap::<_, u64>::new();
+        for ((queue, ..), group) in groups {
+            let total = totals_by_queue.entry(queue).or_default();
+            *total = group.values().sum::<u64>().max(*total);
+        }
+        totals_by_queue.values().sum()
     }
 
     /// The sum of the `figures` of this outlet's ring, per replica. 0 without a ring.

@@ -220,6 +220,8 @@ fn a_measured_figure_beats_an_estimate_only_for_the_same_database() {
 fn links_that_split_the_metrics_add_up_and_copies_do_not() {
     let pair =
         |keys: &str| format!("[{{ name: a, to: 'graphite://a'{keys} }}, {{ name: b, to: 'graphite://b' }}]");
+    let two_copies = "[{ name: a, to: 'graphite://a', match: a.**, copy: true },
+        { name: b, to: 'graphite://b', match: b.**, copy: true }, { name: c, to: 'graphite://c' }]";
     let ring = |replicas: u8| {
         format!("{{ graphite: {{ ring: ['a:2003', 'b:2003', 'c:2003'], replicas: {replicas} }} }}")
     };
@@ -230,6 +232,7 @@ fn links_that_split_the_metrics_add_up_and_copies_do_not() {
         (pair(""), &[1000, 1000], 1000),
         (pair(""), &[1000, 0], 1000),
         (pair(", match: a.**, copy: true"), &[300, 1000], 1000),
+        (two_copies.to_owned(), &[300, 400, 0], 700),
         (ring(1), &[300, 300, 300], 900),
         (ring(2), &[600, 600, 600], 900),
         (ring(2), &[600, 0, 0], 600),

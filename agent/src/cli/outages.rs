@@ -27,7 +27,7 @@ use crate::cli::local_node::{find_local_nodes, list_default_spool_dirs, node_dir
 use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, wrap};
 use crate::node::watermark_file::WatermarkFile;
 
 #[derive(Debug, Args)]
@@ -123,10 +123,9 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
 }
 
 /// An unreadable state file must not hide the rest of the history.
-#[expect(clippy::print_stderr, reason = "the history itself goes to stdout")]
 fn or_warn<T: Default>(state: anyhow::Result<T>) -> T {
     state.unwrap_or_else(|error| {
-        eprintln!("warning: this history is incomplete: {error:#}");
+        writeln!(wrap::stderr(), "warning: this history is incomplete: {error:#}").ok();
         T::default()
     })
 }

@@ -193,7 +193,7 @@ fn unreadable_state_files_are_kept_and_what_they_covered_is_unverified() {
         std::fs::write(fixture.spool_dir().join(name), "{ damaged").unwrap();
     }
 
-    let output = run_packetboat(["outages", "--dir", fixture.spool_dir().to_str().unwrap()]);
+    let output = run_packetboat(&["outages", "--dir", fixture.spool_dir().to_str().unwrap()]);
     let warnings = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && file_names.iter().all(|name| warnings.contains(name)), "{output:?}");
 

@@ -87,11 +87,7 @@ impl ReplayCoordinator {
 
     /// The history that replaces an unreadable `file`: a crash while every link was delivering. The breaks that were still
     /// unrepaired are unknown, and may be old, so the whole period that the status shows is unverified.
-    pub(super) fn assume_worst_history(
-        &self,
-        file: UnreadableFile,
-        now: WallTime,
-    ) -> DatabaseRecoveryHistory {
+    fn assume_worst_history(&self, file: UnreadableFile, now: WallTime) -> DatabaseRecoveryHistory {
         let saved_at = file.modified_at.unwrap_or(now).min(now);
         let range = TimeRange { first: saved_at - UNVERIFIED_DISPLAY_DURATION, last: now };
         let mut history = DatabaseRecoveryHistory::default();
@@ -132,14 +128,14 @@ impl ReplayCoordinator {
     /// Continues from `saved_state`. The restart is a break for all servers but the `still_watched` ones.
     pub(super) fn restore(
         &mut self,
-        saved_state: DatabaseRecoveryHistory,
+        saved_state: Result<DatabaseRecoveryHistory, UnreadableFile>,
         still_watched: &[WatchedServer],
         now: WallTime,
     ) {
-        let cause = if saved_state.has_stopped_cleanly {
-            ContactBreakCause::WriterStopped
-        } else {
-            ContactBreakCause::WriterCrashed
+        let (saved_state, cause) = match saved_state {
+            Ok(state) if state.has_stopped_cleanly => (state, ContactBreakCause::WriterStopped),
+            Ok(state) => (state, ContactBreakCause::WriterCrashed),
+            Err(file) => (self.assume_worst_history(file, now), ContactBreakCause::HistoryUnreadable),
         };
         self.state = DatabaseRecoveryHistory { has_stopped_cleanly: false, ..saved_state };
         self.restore_holders(cause == ContactBreakCause::WriterStopped);

@@ -53,11 +53,8 @@ impl ReplayManager {
         network: &dyn GraphiteSocketConnector,
         clock: &Clock,
     ) {
-        let saved_state = saved_state
-            .unwrap_or_else(|file| self.coordinator.lock().assume_worst_history(file, clock.now()));
-
         // The saved state may lack a break.
-        if !saved_state.has_stopped_cleanly {
+        if !saved_state.as_ref().is_ok_and(|state| state.has_stopped_cleanly) {
             watches.clear();
         }
 

@@ -13,9 +13,9 @@ use super::{
     Component, MAX_LISTED_NAMES, ProblemImpactTiming, ProblemKind, ProblemSubject, Severity, StatusProblem,
     format_name_list, replace_backticks,
 };
-use crate::NodeStatus;
 use crate::losses::{format_date, format_unverified_range};
 use crate::sites::{SiteWatermarkStatus, WatermarkView, WriterDelay};
+use crate::{NodeKind, NodeStatus};
 
 /// The advice for a delay whose trend is not known yet.
 pub(crate) const CHECK_AGAIN_ADVICE: &str = "Check again in a minute; an ETA needs steady progress";
@@ -153,7 +153,12 @@ pub(super) fn diagnose_unverified_ranges(status: &NodeStatus) -> Vec<StatusProbl
             continue;
         }
 
-        let subject = ProblemSubject::Other(format!("agent {}", range.node));
+        let kind = if range.node == status.name {
+            status.kind
+        } else {
+            NodeKind::Agent
+        };
+        let subject = ProblemSubject::Other(format!("{kind} {}", range.node));
         let period = format_unverified_range(range, &format_date(status.now_ms));
         let text = format!("{}; metrics accepted {period} UTC are unverified", range.describe());
         let remedy = unverified_remedy(range.reason).to_owned();

@@ -8,7 +8,10 @@ use tokio::time::Instant;
 use super::ReplayCoordinator;
 use crate::replay::message::{ReplayRequest, ReportedReplayProgress, saturating_millis};
 use crate::replay::plan::UpstreamBacklogRef;
-use crate::replay::state::{AgentSpoolTimes, ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState};
+use crate::replay::state::{
+    AgentSpoolTimes, ContactBreakCause, ReplayRequestProgress, ReplaySourceProgress, ReplaySourceState,
+};
+use crate::timeouts::UNVERIFIED_DISPLAY_DURATION;
 use crate::watermark::WatermarkMessage;
 
 const MAX_MANUAL_REPLAYS: usize = 8;
@@ -158,7 +161,16 @@ impl ReplayCoordinator {
         let previous_spool = self.state.agent_spools.get(&report.sender);
         let is_new_spool = previous_spool.is_none_or(|spool| spool.created_ms != report.spool_created_ms);
         if is_new_spool {
-            let replaced_ms = if previous_spool.is_some() { Some(now) } else { None };
+            let replaced_ms = if previous_spool.is_some() {
+                Some(now)
+            } else if self.has_lost_history(now) {
+                // The agent may have had another spool before this one.
+                report
+                    .spool_created_ms
+                    .map(|created_at| now - report.sent_at.since(created_at))
+            } else {
+                None
+            };
             let spool = AgentSpoolTimes { created_ms: report.spool_created_ms, replaced_ms };
             self.state.agent_spools.insert(report.sender.clone(), spool);
             self.needs_saving = true;
@@ -171,6 +183,13 @@ impl ReplayCoordinator {
 
         // An agent that reports no progress at all cannot replay on request.
         self.give_up_on_source(&report.sender);
+    }
+
+    fn has_lost_history(&self, now: WallTime) -> bool {
+        self.state.restarts.iter().any(|restart| {
+            restart.cause == ContactBreakCause::HistoryUnreadable
+                && now.since(restart.detected_ms) < UNVERIFIED_DISPLAY_DURATION
+        })
     }
 
     pub(in crate::replay) fn on_progress(

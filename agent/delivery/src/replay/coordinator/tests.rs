@@ -103,7 +103,7 @@ fn every_restart_of_the_writer_is_a_break_that_holds_back_the_watermark() {
     ] {
         let mut coordinator = CoordinatorFixture::new(Some(WINDOW)).coordinator;
         coordinator.restore(
-            DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() },
+            Ok(DatabaseRecoveryHistory { has_stopped_cleanly, ..coordinator.state.clone() }),
             &[],
             now,
         );
@@ -261,7 +261,7 @@ async fn a_spool_that_was_replaced_while_the_writer_was_down_leaves_the_restart_
     let mut writer = CoordinatorFixture::new(Some(WINDOW));
     writer
         .coordinator
-        .restore(crashed_writer.coordinator.state, &[], START);
+        .restore(Ok(crashed_writer.coordinator.state), &[], START);
     writer.advance_seconds(5).await;
 
     let id = writer.coordinator.state.replays[0].id;
@@ -334,7 +334,7 @@ fn a_new_address_is_a_break_whether_the_writer_reloads_or_restarts() {
         let mut coordinator = ReplayCoordinator::default();
         if is_restart {
             coordinator.reconfigure(plan, START);
-            coordinator.restore(state, &[], START);
+            coordinator.restore(Ok(state), &[], START);
         } else {
             coordinator.state = state;
             coordinator.reconfigure(plan, START);
@@ -440,5 +440,38 @@ fn a_consumer_with_several_databases_asks_the_sites_for_the_one_that_broke() {
         assert!(replays[0].has_source("us") && !replays[0].has_source("c1"));
         assert_eq!(replays[0].database, Some(DatabaseTag::new("c1", true)));
         assert_eq!(restarts[0].reason.is_some(), has_sole_copy, "only that copy leaves it unverified");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_an_unreadable_history_a_spool_covers_only_the_time_since_its_creation() {
+    for (spool_age, expected_state) in
+        [(WINDOW * 2, RestartRecoveryState::Replayed), (WINDOW / 2, RestartRecoveryState::Unverified)]
+    {
+        let mut writer = CoordinatorFixture::new(Some(WINDOW));
+        writer
+            .coordinator
+            .restore(Err(UnreadableFile { modified_at: Some(START) }), &[], START);
+
+        let state = &writer.coordinator.state;
+        let (replayed, listed) = (&state.restarts[0], state.restarts.last().unwrap());
+        assert_eq!(
+            (listed.state, listed.first_ms),
+            (RestartRecoveryState::Unverified, START - UNVERIFIED_DISPLAY_DURATION)
+        );
+        assert_eq!(
+            (replayed.cause, replayed.first_ms),
+            (ContactBreakCause::HistoryUnreadable, START - WINDOW)
+        );
+
+        let progress =
+            ReportedReplayProgress { id: state.replays[0].id, is_done: true, ..Default::default() };
+        let mut report = watermark_from_us(Some(vec![progress]));
+        report.sent_at = START;
+        report.spool_created_ms = Some(START - spool_age);
+        writer.coordinator.on_source_report(&report, START);
+        writer.advance_seconds(1).await;
+
+        assert_eq!(writer.restart_states()[0], expected_state);
     }
 }

@@ -177,7 +177,7 @@ fn assert_redeliveries_are_deduplicated(kind: BrokerKind) {
 
     // An ACK is about 30 bytes or more.
     let cut_offsets = [3, 40, 100, 333, 1_000];
-    let points = TestPoints::bulky("acks", 200, cut_offsets.len() * POINTS_PER_ROUND + 1);
+    let points = TestPoints::incompressible("acks", cut_offsets.len() * POINTS_PER_ROUND + 1);
     for (round, cut_after) in cut_offsets.into_iter().enumerate() {
         wait_for_hub_link_state(&eu, "up");
         proxy.disconnect_after(cut_after);

@@ -110,7 +110,7 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
 
     pair.sink.proxy().go_offline();
     let (us, eu) = pair.start(&[&tls, &forward], "stomp+tls", CERTIFICATE_USER_ENTRY);
-    let points = TestPoints::new("doors.a", 100, 5_000);
+    let points = TestPoints::new("doors.a", 5_000, 5_000);
     send_plaintext(pair.us_graphite_address(), &points, points.all()).unwrap();
     poll_until(WAIT_TIMEOUT, "all lines at `eu`", || {
         let backlog = us.backlog("eu");
@@ -146,7 +146,7 @@ fn certificates_identify_nodes_and_can_be_replaced_while_a_link_is_up() {
 
     pair.sink.proxy().restore();
     pair.wait_for_delivery(&points);
-    pair.send_and_wait_for_delivery(&TestPoints::new("doors.b", 100, 1_000));
+    pair.send_and_wait_for_delivery(&TestPoints::new("doors.b", 1_000, 1_000));
     assert_eq!(us.metrics().get("packetboat_link_reconnects_total{to=\"eu\"}"), Some(0.0));
 }
 
@@ -164,7 +164,7 @@ fn a_wrong_ca_file_is_named_and_can_be_replaced_while_the_agent_runs() {
     let forward = format!("forward: {{ to: eu, {tls} }}");
     let (us, _eu) = pair.start(&[&forward], "stomp+tls", CERTIFICATE_USER_ENTRY);
 
-    let points = TestPoints::new("doors.c", 10, 100);
+    let points = TestPoints::new("doors.c", 100, 100);
     send_plaintext(pair.us_graphite_address(), &points, points.all()).unwrap();
     poll_until(WAIT_TIMEOUT, "an error that names the file", || {
         let error = last_link_error(&us);
@@ -187,7 +187,7 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
         format!("us: {{ passcode_hash: \"{hash}\", role: node, send: /queue/graphite, prefixes: doors. }}");
     let (us, eu) = pair.start(&[&forward], "stomp", &user);
 
-    let points = TestPoints::new("doors.d", 10, 100);
+    let points = TestPoints::new("doors.d", 100, 100);
     send_plaintext(pair.us_graphite_address(), &points, points.all()).unwrap();
     poll_until(WAIT_TIMEOUT, "a refused login", || {
         let error = last_link_error(&us);
@@ -203,7 +203,7 @@ fn a_wrong_passcode_is_reported_and_can_be_replaced_while_the_agent_runs() {
         let log = us.log();
         ok_if(log.contains("the `prefixes` of user `us` allow none of its metrics"), log)
     });
-    pair.send_and_wait_for_delivery(&TestPoints::new("doors.e", 10, 100));
+    pair.send_and_wait_for_delivery(&TestPoints::new("doors.e", 100, 100));
 
     // An incorrect passcode is rejected, and no secret appears in a log or a status.
     let Err(rejection) =

@@ -176,7 +176,7 @@ fn one_of_two_upstreams_is_lost(prefer_first: bool) {
         });
     }
 
-    let later_points = TestPoints::new("later", SERIES_COUNT, LATER_POINT_COUNT);
+    let later_points = TestPoints::new("later", LATER_POINT_COUNT, LATER_POINT_COUNT);
     send_plaintext(us_input, &later_points, later_points.all()).unwrap();
     wait_for_empty_backlog(&us, "pair");
     assert_eq!(accepted_count(&pair.a), if prefer_first { LATER_POINT_COUNT as f64 } else { 0.0 });

@@ -72,7 +72,7 @@ fn lines_arrive_once_and_intact(client: ThirdPartyClient) {
         .each_ref()
         .map(|broker| BrokerConsumer::new(client, broker, &queue, edge.scratch()));
 
-    let points = TestPoints::new(&format!("interop.{}", client.name()), 50, POINTS);
+    let points = TestPoints::new(&format!("interop.{}", client.name()), POINTS, POINTS);
     let timestamp = now_seconds();
     let tagged = format!("{TAGGED_NAME} -1.5e3 {timestamp}\n");
     client.produce(&edge, &(points.lines(points.all()) + &tagged));

@@ -99,7 +99,7 @@ impl FirewalledSites {
         });
     }
 
-    /// Checks that all points are at the sink, once each.
+    /// Checks that all points are at the sink, once each. Each series must have one point, or a correction may repeat its last.
     fn assert_delivered_once(&self, points: &TestPoints) {
         let comparison = self.sink.ledger().compare(points, points.all());
         assert_eq!(comparison.missing, [0; 0]);
@@ -170,7 +170,7 @@ fn the_mesh_works_through_a_firewall_that_allows_only_the_declared_directions() 
         "other ports are closed, too"
     );
 
-    let [us_points, dmz_points] = ["us", "dmz"].map(|name| TestPoints::new(name, 1_000, 20_000));
+    let [us_points, dmz_points] = ["us", "dmz"].map(|name| TestPoints::new(name, 20_000, 20_000));
     us.send_points(&us_points, us_points.all());
     dmz.send_points(&dmz_points, dmz_points.all());
 
@@ -203,8 +203,8 @@ fn assert_survives_black_hole(
     link: &str,
     unaffected_site: &FirewalledSite,
 ) {
-    let points = TestPoints::bulky("through", 200, short_or_full(20_000, 100_000));
-    let unaffected_points = TestPoints::new("beside", 100, 1_000);
+    let points = TestPoints::incompressible("through", short_or_full(20_000, 100_000));
+    let unaffected_points = TestPoints::new("beside", 1_000, 1_000);
     connecting_site.wait_for_link(link, true, WAIT_TIMEOUT);
 
     let half = points.count() / 2;

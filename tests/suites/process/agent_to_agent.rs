@@ -33,7 +33,7 @@ fn a_consumer_drains_an_agent() {
         .write();
 
     let mut eu = deployment.start_agent("eu", &topology);
-    let points = TestPoints::new("drained", 1_000, 50_000);
+    let points = TestPoints::new("drained", 50_000, 50_000);
     send_plaintext(input, &points, 0..40_000).unwrap();
     wait_for_backlog(&eu, "subscribers:/queue/graphite", 40_000);
 
@@ -116,7 +116,7 @@ fn an_agent_on_a_restored_copy_starts_a_new_epoch() {
         .agent("eu", &[&forward_to_graphite("sink", sink.address())])
         .write();
 
-    let points = TestPoints::new("restored", 100, 3_000);
+    let points = TestPoints::new("restored", 3_000, 3_000);
     let produce = |range| send_plaintext(deployment.node("us").graphite_address(), &points, range).unwrap();
 
     // The copy holds a waiting backlog. Afterwards the agent sends this backlog, and more.

@@ -43,7 +43,7 @@ fn damage_under_a_running_agent_loses_only_the_damaged_batches() {
     let topology = fixture.write_topology(&format!("dir: {}", fixture.spool_dir().display()));
     fixture.sink.proxy().go_offline();
     let mut agent = fixture.start_agent(&topology);
-    let points = TestPoints::bulky("corrupt", 500, LINE_COUNT);
+    let points = TestPoints::incompressible("corrupt", LINE_COUNT);
     fill_uncompacted(&fixture, &mut agent, &points);
 
     corrupt_pages(&fixture, 1000..1008);

@@ -58,10 +58,11 @@ pub(super) fn parse_sample(line: &str) -> Result<Option<ScrapedSample<'_>>, Inva
     }
 
     let (name, rest) = parse_name(line).ok_or(InvalidSampleError)?;
-    let rest = rest.trim_start();
-    let (labels, rest) = match rest.strip_prefix('{') {
+    let (labels, rest) = match rest.trim_start().strip_prefix('{') {
         Some(rest) => parse_labels(rest).ok_or(InvalidSampleError)?,
-        None => (ScrapedLabels::default(), rest),
+        None if rest.starts_with(char::is_whitespace) => (ScrapedLabels::default(), rest),
+        // The rest of an invalid name, as in `worker-1`, must not become the value.
+        None => return Err(InvalidSampleError),
     };
 
     // OpenMetrics may add an exemplar after a `#`.
@@ -190,6 +191,9 @@ mod tests {
             "<html>",
             "x",
             "x y",
+            "heap_worker-1 1900000000",
+            "load.5 1900000000",
+            "x+Inf",
             "x{a=1} 2",
             "x{a=\"1\" 2",
             "x{a=\"1\"b=\"2\"} 1",

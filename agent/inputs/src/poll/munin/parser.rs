@@ -88,6 +88,8 @@ enum MuninFieldType {
     Gauge,
     /// Increases monotonically, except on a restart or overflow.
     Counter,
+    /// Moves away from 0 in either direction, and never wraps.
+    FloatCounter,
     /// May also decrease, unless `min` rules that out.
     Derive,
     /// Resets to 0 after each reading.
@@ -371,7 +373,8 @@ impl MuninFieldType {
     fn from_name(word: &str) -> MuninFieldType {
         match &*word.to_ascii_uppercase() {
             "COUNTER" => MuninFieldType::Counter,
-            "DERIVE" => MuninFieldType::Derive,
+            "DCOUNTER" => MuninFieldType::FloatCounter,
+            "DERIVE" | "DDERIVE" => MuninFieldType::Derive,
             "ABSOLUTE" => MuninFieldType::Absolute,
             _ => MuninFieldType::Gauge,
         }
@@ -388,6 +391,7 @@ impl MuninFieldConfig {
             MuninFieldType::Counter if current.value < previous.value => {
                 self.wrapped_growth(previous.value, current.value)?
             }
+            MuninFieldType::FloatCounter if current.value.abs() < previous.value.abs() => return None,
             _ => current.value - previous.value,
         };
 

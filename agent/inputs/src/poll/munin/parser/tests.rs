@@ -152,6 +152,8 @@ fn counters_become_rates_if_wanted() {
     check("COUNTER", [100, 150, 10], &["other.load.c 5 10"]);
     check("DERIVE", [100, 150, 10], &["other.load.c 5 10", "other.load.c -14 20"]);
     check("DERIVE\nc.min 0", [100, 150, 10], &["other.load.c 5 10"]);
+    check("DDERIVE\nc.max 20", [100, 150, 10], &["other.load.c 5 10", "other.load.c -14 20"]);
+    check("DCOUNTER\nc.max 20", [100, 150, 10], &["other.load.c 5 10"]);
     check("ABSOLUTE", [100, 150, 10], &["other.load.c 15 10", "other.load.c 1 20"]);
 
     check("DERIVE\nc.max 1000", [100, 900_000_015_100, 900_000_015_150], &["other.load.c 5 20"]);

@@ -150,7 +150,6 @@ impl TlsClientCredentials {
         let builder = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| TlsConnectError::Handshake(error.to_string()))?;
-        // The custom verifier leaves the decision to webpki, and only adds an explanation.
         let mut config = builder
             .dangerous()
             .with_custom_certificate_verifier(verifier.clone())

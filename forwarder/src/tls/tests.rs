@@ -237,26 +237,34 @@ async fn a_chain_is_followed_to_a_ca_of_the_file() {
 }
 
 #[tokio::test]
-async fn a_certificate_signed_by_itself_may_be_its_own_ca() {
+async fn a_certificate_that_is_itself_trusted_needs_only_its_name_and_dates() {
     let dir = TempDir::new().unwrap();
-    let certificate = CertificateSpec::for_hosts(&["localhost"]).issue_self_signed();
-    let tls = TlsClientSettings {
-        ca: Some(write_file_atomically(dir.path(), "ca.pem", &certificate.cert_pem)),
-        identity: None,
+    let connect = async |certificate: &IssuedTestCertificate, trusted: &IssuedTestCertificate| {
+        let ca = Some(write_file_atomically(dir.path(), "ca.pem", &trusted.cert_pem));
+        try_connect(MockTlsUpstream::default(), certificate, TlsClientSettings { ca, identity: None }).await
     };
-    assert_eq!(try_connect(MockTlsUpstream::default(), &certificate, tls).await, Ok(()));
 
-    let certificate =
-        CertificateSpec { is_ca: true, ..CertificateSpec::for_hosts(&["localhost"]) }.issue_self_signed();
-    let tls = TlsClientSettings {
-        ca: Some(write_file_atomically(dir.path(), "ca.pem", &certificate.cert_pem)),
-        identity: None,
-    };
-    let error = try_connect(MockTlsUpstream::default(), &certificate, tls)
-        .await
-        .unwrap_err();
-    assert!(error.contains("is a CA certificate, which a server cannot use"), "{error}");
-    assert!(error.contains("-addext basicConstraints=critical,CA:FALSE"), "{error}");
+    for is_ca in [false, true] {
+        let spec = CertificateSpec { is_ca, ..CertificateSpec::for_hosts(&["localhost"]) };
+        let certificate = spec.issue_self_signed();
+        assert_eq!(connect(&certificate, &certificate).await, Ok(()));
+
+        let error = connect(&spec.issue_self_signed(), &certificate).await.unwrap_err();
+        assert!(error.contains("add that CA's certificate"), "{error}");
+
+        for (spec, expected) in [
+            (
+                CertificateSpec { names: vec!["other".to_owned()], ..spec.clone() },
+                "is for other, not for localhost",
+            ),
+            (CertificateSpec { validity_years: (2020, 2021), ..spec.clone() }, "has expired"),
+            (CertificateSpec { validity_years: (2119, 2120), ..spec.clone() }, "is not valid yet"),
+        ] {
+            let certificate = spec.issue_self_signed();
+            let error = connect(&certificate, &certificate).await.unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
 }
 
 /// No public CA has signed the test's certificate, wherever the test runs.

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
 
 use super::CertificateInfo;
 use super::file::{PemFile, PemFileError};
@@ -14,6 +15,7 @@ pub struct TrustStore {
     /// `None` if these are the system's CAs.
     file: Option<PathBuf>,
     roots: Arc<RootCertStore>,
+    certificates: Arc<[CertificateDer<'static>]>,
     last_expiry_seconds: Option<i64>,
 }
 
@@ -21,9 +23,11 @@ impl TrustStore {
     /// Reads the CAs in `file`. Fails if any certificate is invalid.
     pub async fn from_file(file: &Path) -> Result<Self, PemFileError> {
         let pem = PemFile::new("CA", file);
+        let certificates = pem.read_certificates().await?;
+
         let mut roots = RootCertStore::empty();
         let mut expiries = Vec::new();
-        for (index, certificate) in pem.read_certificates().await?.into_iter().enumerate() {
+        for (index, certificate) in certificates.iter().cloned().enumerate() {
             expiries.extend(CertificateInfo::parse(&certificate).map(|info| info.not_after_seconds));
             if let Err(error) = roots.add(certificate) {
                 let reason = format!("contains an invalid certificate at position {}: {error}", index + 1);
@@ -34,6 +38,7 @@ impl TrustStore {
         Ok(Self {
             file: Some(file.to_owned()),
             roots: Arc::new(roots),
+            certificates: certificates.into(),
             last_expiry_seconds: expiries.into_iter().max(),
         })
     }
@@ -43,7 +48,7 @@ impl TrustStore {
     pub(super) fn from_system() -> Result<Self, PemFileError> {
         let mut roots = RootCertStore::empty();
         let trust_store = rustls_native_certs::load_native_certs();
-        let (valid_count, _invalid_count) = roots.add_parsable_certificates(trust_store.certs);
+        let (valid_count, _invalid_count) = roots.add_parsable_certificates(trust_store.certs.clone());
         if valid_count == 0 {
             let directory = PathBuf::from("/etc/ssl/certs");
             return Err(PemFile::new("system CA", &directory)
@@ -53,6 +58,7 @@ impl TrustStore {
         Ok(Self {
             file: None,
             roots: Arc::new(roots),
+            certificates: trust_store.certs.into(),
             last_expiry_seconds: None,
         })
     }
@@ -65,6 +71,13 @@ impl TrustStore {
     /// The CAs in the form that rustls needs.
     pub fn roots(&self) -> Arc<RootCertStore> {
         Arc::clone(&self.roots)
+    }
+
+    /// Whether exactly this `certificate` is trusted.
+    pub(super) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.certificates
+            .iter()
+            .any(|trusted| trusted.as_ref() == certificate.as_ref())
     }
 
     /// Describes where the CAs come from, for error messages.

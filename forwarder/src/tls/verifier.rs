@@ -1,11 +1,15 @@
 //! Verifies a peer's certificate with the standard rustls verifier, and adds a cause and a remedy to each rejection.
+//!
+//! As in Go and curl, a certificate that is itself trusted needs no chain. `openssl req -x509` marks it as a CA, which rustls
+//! would refuse for a server.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::certificate::CertificateInfo;
@@ -75,7 +79,7 @@ impl ExplainingCertVerifier {
                  use one of these names, or add this one to the certificate",
                 certificate.format_hosts()
             ),
-            CertificateError::UnknownIssuer if subject == issuer => format!(
+            CertificateError::UnknownIssuer | CertificateError::Other(_) if subject == issuer => format!(
                 "its certificate ({subject}) is self-signed, not signed by {}: {}",
                 authorities.describe_source(),
                 authorities.untrusted_ca_remedy()
@@ -110,6 +114,9 @@ impl ServerCertVerifier for ExplainingCertVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verify_at = |time| {
+            if self.authorities.contains(end_entity) {
+                return verify_name_and_dates(end_entity, server_name, time);
+            }
             self.inner
                 .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, time)
         };
@@ -150,6 +157,24 @@ impl ServerCertVerifier for ExplainingCertVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.inner.supported_verify_schemes()
     }
+}
+
+fn verify_name_and_dates(
+    certificate: &CertificateDer<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+) -> Result<ServerCertVerified, Error> {
+    verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+
+    let info = CertificateInfo::parse(certificate).ok_or(CertificateError::BadEncoding)?;
+    let now_seconds = now.as_secs().cast_signed();
+    if now_seconds < info.not_before_seconds {
+        return Err(CertificateError::NotValidYet.into());
+    }
+    if now_seconds > info.not_after_seconds {
+        return Err(CertificateError::Expired.into());
+    }
+    Ok(ServerCertVerified::assertion())
 }
 
 /// Formats `host` as a subjectAltName in openssl syntax.

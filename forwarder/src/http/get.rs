@@ -213,7 +213,8 @@ async fn read_bad_request_reason(
     const MAX_REASON_BYTES: usize = 100;
 
     let content_type = response.headers().get(header::CONTENT_TYPE);
-    let is_plain_text = content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/plain"));
+    // A Go server that gets plain HTTP on its TLS port says so without a content type.
+    let is_plain_text = content_type.is_none_or(|value| value.as_bytes().starts_with(b"text/plain"));
     if response.status() != StatusCode::BAD_REQUEST || !is_plain_text {
         return String::new();
     }
@@ -260,6 +261,26 @@ mod tests {
             response.unwrap_err().to_string(),
             "redirected to \"https://new.example/\"; use that address"
         );
+    }
+
+    #[tokio::test]
+    async fn the_error_quotes_a_go_server_that_expects_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap()).parse().unwrap();
+        let server = async {
+            let (mut client, _) = listener.accept().await.unwrap();
+            client.read_buf(&mut Vec::new()).await.unwrap();
+            let response =
+                "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+            client.write_all(response.as_bytes()).await.unwrap();
+            client
+        };
+
+        let tls = LazyTlsCredentials::default();
+        let (response, _client) = tokio::join!(get_text(&url, Duration::from_secs(60), &tls), server);
+
+        let error = response.unwrap_err().to_string();
+        assert!(error.contains("Client sent an HTTP request to an HTTPS server."), "{error}");
     }
 
     /// The reader may have to wait for a full spool.

@@ -136,7 +136,12 @@ fn read_http_header(name: &str, value: &ConfigValue<'_>) -> ConfigCheckResult<(S
     }
 
     if RESERVED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
-        return Err(value.report_error(format!("Packetboat sets the header `{name}` itself"), "remove it"));
+        let remedy = if name.eq_ignore_ascii_case("authorization") {
+            "put the token into a `passcode_file`, or set `login` too for basic authentication"
+        } else {
+            "remove it"
+        };
+        return Err(value.report_error(format!("Packetboat sets the header `{name}` itself"), remedy));
     }
 
     value.parse(|text| {
@@ -253,7 +258,7 @@ mod tests {
         check(&format!("{to}, login: l"), "login: is set without a `passcode_file`; add the `passcode_file`");
         check(
             &format!("{to}, headers: {{ Authorization: x }}"),
-            "headers.Authorization: Packetboat sets the header `Authorization` itself; remove it",
+            "headers.Authorization: Packetboat sets the header `Authorization` itself; put the token into a `passcode_file`, or set `login` too for basic authentication",
         );
 
         let template = |template: &str, message: &str| {

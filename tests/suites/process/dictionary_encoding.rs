@@ -104,18 +104,18 @@ impl ProxiedAgentPair {
     /// Measures the bytes per metric in both directions once the series dictionary is populated. Each frame contains
     /// one report.
     fn measure_bytes_per_metric(&mut self, hosts: usize) -> f64 {
-        let mut bytes_after = |rounds: std::ops::Range<usize>| {
-            for round in rounds {
-                self.send_host_reports(hosts, round);
-                wait_for_empty_backlog(&self.edge, self.link);
-            }
-            self.proxy.bytes_up() + self.proxy.bytes_down()
-        };
+        let mut bytes_per_round = Vec::new();
+        for round in 0..14 {
+            let bytes_before = self.proxy.bytes_up() + self.proxy.bytes_down();
+            self.send_host_reports(hosts, round);
+            wait_for_empty_backlog(&self.edge, self.link);
+            bytes_per_round.push(self.proxy.bytes_up() + self.proxy.bytes_down() - bytes_before);
+        }
 
-        let warm_up_bytes = bytes_after(0..4);
-        let total_bytes = bytes_after(4..14);
-        let metric_count = 10 * hosts * SERIES_PER_HOST;
-        (total_bytes - warm_up_bytes) as f64 / metric_count as f64
+        // The median leaves out the watermarks and health reports, of which a slow machine sees more.
+        let after_warm_up = &mut bytes_per_round[4..];
+        after_warm_up.sort_unstable();
+        after_warm_up[after_warm_up.len() / 2] as f64 / (hosts * SERIES_PER_HOST) as f64
     }
 
     /// Checks that `hub` has each line once.

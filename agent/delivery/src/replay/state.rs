@@ -46,7 +46,7 @@ pub struct DatabaseRecoveryHistory {
     pub replays: Vec<ReplayRequestProgress>,
 }
 
-/// Who can replay a metric that a consumer has written.
+/// The node that keeps a copy of a written metric, and can therefore replay it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Holder {
     /// The metric has no copy.

@@ -165,7 +165,8 @@ async fn a_correction_starts_although_the_readers_stay_slow() {
     let mut in_flight = Vec::new();
 
     for second in 0..100 {
-        let (now, batch) = (WallTime(1000 * second), spool.store.table_cache.next_id);
+        let now = WallTime(1000 * second);
+        let batch = spool.store.table_cache.next_id;
         append_lines(&mut spool, &format!("series.{second} 1 1\n"), now);
         in_flight.extend(spool.lease(LINK, Lane::Fresh, 1).unwrap());
         request_correction(&mut spool.store, LINK, vec![batch..=batch], Delay::SlowReader).unwrap();

@@ -1,4 +1,4 @@
-//! What an unfinished recovery holds back: the watermarks, and the expiry of this node's copies.
+//! Stops the watermarks, and the expiry of this node's held batches, until a replay has finished.
 
 use std::collections::BTreeMap;
 

@@ -454,7 +454,8 @@ async fn after_an_unreadable_history_a_spool_covers_only_the_time_since_its_crea
             .restore(Err(UnreadableFile { modified_at: Some(START) }), &[], START);
 
         let state = &writer.coordinator.state;
-        let (replayed, listed) = (&state.restarts[0], state.restarts.last().unwrap());
+        let replayed = &state.restarts[0];
+        let listed = state.restarts.last().unwrap();
         assert_eq!(
             (listed.state, listed.first_ms),
             (RestartRecoveryState::Unverified, START - UNVERIFIED_DISPLAY_DURATION)

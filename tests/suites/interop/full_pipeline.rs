@@ -212,8 +212,7 @@ fn compressed_bodies_reach_carbon_over_each_broker() {
             .wait_for_points(&points, points.all(), WAIT_TIMEOUT);
 
         let comparison = mesh.ledger.compare(&points, points.all());
-        // Nothing broke. On a slow machine, a correction repeats the last line of each series, for one hour or two.
-        assert!(comparison.duplicates <= 2 * 500, "{}", comparison.duplicates);
+        assert_eq!(comparison.duplicates, 0, "nothing broke, so nothing comes twice");
         let raw_bytes = points.lines(points.all()).len() as u64;
         assert!(
             mesh.link.bytes_up() < raw_bytes / 2,

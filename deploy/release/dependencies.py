@@ -56,7 +56,7 @@ def crate(package):
 
 
 def c_libraries(packages):
-    """Two crates contain a library in C, which has its own version and its own advisories."""
+    """Three crates contain a library in C, which has its own version and its own advisories."""
     folders = {package["name"]: Path(package["manifest_path"]).parent for package in packages}
     header = (folders["libsqlite3-sys"] / "sqlite3/sqlite3.h").read_text()
     version = re.search(r'#define SQLITE_VERSION +"(.*)"', header)[1]
@@ -65,6 +65,10 @@ def c_libraries(packages):
     numbers = re.findall(r"#define ZSTD_VERSION_(?:MAJOR|MINOR|RELEASE) +(\d+)", (zstd / "lib/zstd.h").read_text())
     version = ".".join(numbers)
     yield Part("Zstandard", version, "BSD-3-Clause", f"pkg:generic/zstd@{version}", [zstd / "LICENSE"])
+    aws_lc = folders["aws-lc-sys"] / "aws-lc"
+    header = (aws_lc / "include/openssl/base.h").read_text()
+    version = re.search(r'#define AWSLC_VERSION_NUMBER_STRING "(.*)"', header)[1]
+    yield Part("AWS-LC", version, "Apache-2.0 OR ISC", f"pkg:generic/aws-lc@{version}", notices(aws_lc))
 
 
 def system_parts(debian):

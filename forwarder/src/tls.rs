@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::client::Resumption;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -29,6 +29,7 @@ use topology::model::{Endpoint, TlsClientSettings};
 
 pub use certificate::CertificateInfo;
 pub(crate) use expiry::recorded_expiry;
+pub use explain::describe_tls_error;
 pub use file::PemFileError;
 pub use identity::CertificateWithKey;
 pub use stream::TlsStream;
@@ -170,9 +171,8 @@ impl TlsClientCredentials {
 }
 
 /// The cryptography provider for all TLS.
-#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but builds quickly for every target")]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::new(aws_lc_rs::default_provider())
 }
 
 #[cfg(test)]

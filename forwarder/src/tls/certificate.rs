@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Name, X509Version};
 
 /// The names and validity period of a certificate. Parsing does not verify them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub struct CertificateInfo {
     pub not_after_seconds: i64,
     /// Whether it may sign other certificates.
     pub is_ca: bool,
+    /// Whether it has X.509 version 1, which has no extensions.
+    pub is_version_1: bool,
 }
 
 impl CertificateInfo {
@@ -55,6 +57,7 @@ impl CertificateInfo {
             not_before_seconds: x509.validity().not_before.timestamp(),
             not_after_seconds: x509.validity().not_after.timestamp(),
             is_ca: x509.is_ca(),
+            is_version_1: x509.version() == X509Version::V1,
         })
     }
 

@@ -10,6 +10,7 @@ use topology::model::TlsIdentityFiles;
 
 use super::certificate::CertificateInfo;
 use super::crypto_provider;
+use super::explain::{SUPPORTED_KEYS, VERSION_1_REMEDY, describe_tls_error};
 use super::file::{PemFile, PemFileError};
 
 /// A certificate and its matching key. Cheap to clone; its `Debug` does not show the key.
@@ -28,17 +29,24 @@ impl CertificateWithKey {
         let cert_file = PemFile::new("certificate", &files.cert);
         let chain = cert_file.read_certificates().await?;
         let certificate = parse_chain_leaf(&chain, cert_file)?;
+        if certificate.is_version_1 {
+            return Err(cert_file.error(VERSION_1_REMEDY));
+        }
 
         let key_file = PemFile::new("key", &files.key);
         let der = key_file.read_private_key().await?;
-        let signing_key = crypto_provider().key_provider.load_private_key(der).map_err(|_| {
-            key_file.error("contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519")
-        })?;
+        let signing_key = crypto_provider()
+            .key_provider
+            .load_private_key(der)
+            .map_err(|_| key_file.error(format!("contains an unsupported key: use {SUPPORTED_KEYS}")))?;
 
         let pair = CertifiedKey::new(chain, signing_key);
         match pair.keys_match() {
             Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
-            Err(_) => return Err(key_file.error(explain_key_mismatch(&pair, &files.cert))),
+            Err(Error::InconsistentKeys(_)) => {
+                return Err(key_file.error(explain_key_mismatch(&pair, &files.cert)));
+            }
+            Err(error) => return Err(cert_file.error(format!("is unusable: {}", describe_tls_error(&error)))),
         }
 
         Ok(Self {

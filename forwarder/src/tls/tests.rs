@@ -458,7 +458,7 @@ async fn errors_for_unusable_files_name_the_file_and_the_remedy() {
         (
             &one.cert_pem,
             "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
-            "KEY contains an unsupported key: use RSA, ECDSA (P-256, P-384) or Ed25519",
+            "KEY contains an unsupported key: use RSA of at least 2048 bits, ECDSA (P-256, P-384, P-521) or Ed25519",
         ),
         (&one.cert_pem, &other.key_pem, "KEY does not match the certificate in CERT: replace both"),
         (&chain, &one.key_pem, "KEY belongs to certificate number 2 in CERT: put that one first"),

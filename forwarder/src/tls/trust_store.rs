@@ -7,6 +7,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 
 use super::CertificateInfo;
+use super::explain::describe_tls_error;
 use super::file::{PemFile, PemFileError};
 
 /// Trusted CAs. Cheap to clone.
@@ -30,7 +31,11 @@ impl TrustStore {
         for (index, certificate) in certificates.iter().cloned().enumerate() {
             expiries.extend(CertificateInfo::parse(&certificate).map(|info| info.not_after_seconds));
             if let Err(error) = roots.add(certificate) {
-                let reason = format!("contains an invalid certificate at position {}: {error}", index + 1);
+                let reason = format!(
+                    "contains an invalid certificate at position {}: {}",
+                    index + 1,
+                    describe_tls_error(&error)
+                );
                 return Err(pem.error(reason));
             }
         }

@@ -13,6 +13,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::certificate::CertificateInfo;
+use super::explain::{VERSION_1_REMEDY, describe_tls_error};
 use super::trust_store::TrustStore;
 use super::{TlsConnectError, crypto_provider, expiry};
 use crate::clock::WallTime;
@@ -58,13 +59,18 @@ impl ExplainingCertVerifier {
     fn explain_rejection(&self, error: &Error, certificate: &CertificateInfo, now_seconds: i64) -> String {
         let Self { authorities, host, .. } = self;
         let CertificateInfo { subject, issuer, .. } = certificate;
+        let describe_rejection =
+            || format!("its certificate ({subject}) was rejected: {}", describe_tls_error(error));
 
         if let Some(reason) = certificate.validity_period_error(now_seconds) {
             return format!("its certificate ({subject}) {reason}");
         }
         let Error::InvalidCertificate(reason) = error else {
-            return format!("its certificate ({subject}) was rejected: {error}");
+            return describe_rejection();
         };
+        if certificate.is_version_1 {
+            return format!("its certificate ({subject}) {VERSION_1_REMEDY}");
+        }
         if !certificate.has_alt_names() {
             return format!(
                 "its certificate ({subject}) has no subjectAltName, and the common name is ignored: reissue it \
@@ -95,11 +101,7 @@ impl ExplainingCertVerifier {
                 authorities.describe_source(),
                 authorities.untrusted_ca_remedy()
             ),
-            CertificateError::Other(_) if certificate.is_ca => format!(
-                "its certificate ({subject}) is a CA certificate, which a server cannot use: sign a new one with it, or \
-                 reissue it with openssl's -addext basicConstraints=critical,CA:FALSE"
-            ),
-            other => format!("its certificate ({subject}) was rejected: {other}"),
+            _ => describe_rejection(),
         }
     }
 }
@@ -130,7 +132,7 @@ impl ServerCertVerifier for ExplainingCertVerifier {
             self.rejection_reason
                 .get_or_init(|| match CertificateInfo::parse(end_entity) {
                     Some(certificate) => self.explain_rejection(error, &certificate, now_seconds),
-                    None => format!("its certificate was rejected: {error}"),
+                    None => format!("its certificate was rejected: {}", describe_tls_error(error)),
                 });
         }
         result

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::RoundedDuration;
+use forwarder::tls::describe_tls_error;
 use rustls::{AlertDescription, CertificateError, Error, ServerConfig};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
@@ -119,23 +120,21 @@ impl TlsSessionAcceptor {
             ) => {
                 format!("the client certificate is not signed by a CA in {ca}")
             }
-            (Some(Error::InvalidCertificate(reason)), Some(_)) => {
-                format!("the client certificate was rejected: {reason}")
+            (Some(error @ Error::InvalidCertificate(_)), Some(_)) => {
+                format!("the client certificate was rejected: {}", describe_tls_error(error))
             }
             (Some(Error::AlertReceived(AlertDescription::UnknownCA)), _) => {
                 format!(
                     "the client does not trust the CA that signed {cert_file}: add the CA certificate to its trust store"
                 )
             }
-            (Some(Error::AlertReceived(alert)), _) => {
+            (Some(alert @ Error::AlertReceived(_)), _) => {
                 format!(
-                    "the client rejected our certificate {cert_file} (alert {alert:?}): check the client's log"
+                    "the client rejected our certificate {cert_file} ({}): check the client's log",
+                    describe_tls_error(alert)
                 )
             }
-            (Some(Error::PeerIncompatible(reason)), _) => {
-                format!("no common TLS version or cipher: this node supports TLS 1.2 and 1.3 ({reason:?})")
-            }
-            (Some(reason), _) => format!("the TLS handshake failed: {reason}"),
+            (Some(reason), _) => format!("the TLS handshake failed: {}", describe_tls_error(reason)),
             (None, _) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 "the client disconnected during the TLS handshake: check the client's log".to_owned()
             }

@@ -94,6 +94,11 @@ impl LazyTlsCredentials {
         Self { client, credentials: Default::default() }
     }
 
+    /// The same CAs, without the client certificate.
+    pub(crate) fn without_identity(&self) -> Self {
+        Self::new(TlsClientSettings { identity: None, ..self.client.clone() })
+    }
+
     pub(crate) async fn get_or_load(&self) -> Result<&TlsClientCredentials, PemFileError> {
         self.credentials
             .get_or_try_init(|| TlsClientCredentials::load(&self.client))

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
+use iri_string::types::{UriAbsoluteStr, UriReferenceStr};
 use tokio::time::{Instant, timeout_at};
 use topology::model::Endpoint;
 use topology::redact::QuotedUntrustedText;
@@ -16,6 +17,8 @@ use crate::tls::LazyTlsCredentials;
 
 /// The maximum response size.
 pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+/// As in Go's HTTP client.
+const MAX_REDIRECTS: usize = 10;
 
 /// Why a GET request failed.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +32,9 @@ pub enum HttpGetError {
     /// The server responded with a redirect.
     #[error("redirected to {}; use that address", QuotedUntrustedText(.0))]
     Redirected(String),
+    /// The redirects do not end.
+    #[error("redirected more than {MAX_REDIRECTS} times")]
+    TooManyRedirects,
     /// The response exceeds the size limit: it is endless, or comes from the wrong endpoint.
     #[error("the response is larger than {} MiB", .0 >> 20)]
     TooLong(usize),
@@ -92,12 +98,62 @@ impl StreamingHttpResponse {
         timeout: Duration,
         tls: &LazyTlsCredentials,
     ) -> Result<Self, HttpGetError> {
+        let request = async {
+            let (connection, response) = send_get_request(url, headers, timeout, tls).await?;
+            check_status(is_acceptable, connection, response).await
+        };
+        Self::start(request, timeout).await
+    }
+
+    /// Like [`StreamingHttpResponse::get`], but follows redirects, except from HTTPS to HTTP. The `authorization` header and
+    /// the client certificate go only to the origin of `url`.
+    pub async fn get_following_redirects(
+        url: &Uri,
+        headers: &[(&'static str, String)],
+        timeout: Duration,
+        tls: &LazyTlsCredentials,
+    ) -> Result<Self, HttpGetError> {
+        let mut public_headers = headers.to_vec();
+        public_headers.retain(|(name, _)| header::AUTHORIZATION != *name);
+        let anonymous_tls = tls.without_identity();
+
+        let request = async {
+            let mut next_url = url.clone();
+            for _ in 0..=MAX_REDIRECTS {
+                let is_same_origin = has_same_origin(&next_url, url);
+                let (headers, tls) = if is_same_origin {
+                    (headers, tls)
+                } else {
+                    (&*public_headers, &anonymous_tls)
+                };
+                let (connection, response) = send_get_request(&next_url, headers, timeout, tls).await?;
+
+                let needs_login =
+                    matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+                if needs_login && !is_same_origin {
+                    return Err(redirect_error(next_url.to_string().as_bytes()));
+                }
+                match redirect_location(&response).and_then(|location| resolve_redirect(&next_url, location))
+                {
+                    Some(url) => next_url = url,
+                    None => return check_status(|status| status.is_success(), connection, response).await,
+                }
+            }
+            Err(HttpGetError::TooManyRedirects)
+        };
+        Self::start(request, timeout).await
+    }
+
+    /// Waits for the head of the response to `request`.
+    async fn start(
+        request: impl Future<Output = Result<(HttpConnection, Incoming), HttpGetError>>,
+        timeout: Duration,
+    ) -> Result<Self, HttpGetError> {
         let deadline = Instant::now() + timeout;
-        let (connection, body) =
-            match timeout_at(deadline, send_get_request(is_acceptable, url, headers, timeout, tls)).await {
-                Ok(response) => response?,
-                Err(_) => return Err(HttpGetError::Timeout(RoundedDuration(timeout))),
-            };
+        let Ok(response) = timeout_at(deadline, request).await else {
+            return Err(HttpGetError::Timeout(RoundedDuration(timeout)));
+        };
+        let (connection, body) = response?;
 
         if body.size_hint().lower() > MAX_RESPONSE_BYTES as u64 {
             return Err(HttpGetError::TooLong(MAX_RESPONSE_BYTES));
@@ -166,13 +222,19 @@ fn is_https(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
+fn has_same_origin(url: &Uri, other: &Uri) -> bool {
+    let [endpoint, other_endpoint] = [url, other].map(endpoint_from_url);
+    is_https(url) == is_https(other)
+        && endpoint.port == other_endpoint.port
+        && endpoint.host.eq_ignore_ascii_case(&other_endpoint.host)
+}
+
 async fn send_get_request(
-    is_acceptable: fn(StatusCode) -> bool,
     url: &Uri,
     headers: &[(&'static str, String)],
     timeout: Duration,
     tls: &LazyTlsCredentials,
-) -> Result<(HttpConnection, Incoming), HttpGetError> {
+) -> Result<(HttpConnection, Response<Incoming>), HttpGetError> {
     let tls = if is_https(url) { Some(tls) } else { None };
     let (mut connection, _) = HttpConnection::open(&endpoint_from_url(url), None, tls, timeout).await?;
 
@@ -184,16 +246,44 @@ async fn send_get_request(
     }
 
     let response = connection.send_request(request).await?;
-    if response.status().is_redirection()
-        && let Some(location) = response.headers().get(header::LOCATION)
-    {
-        // The query string of a login page may contain a token.
-        let location = location
-            .as_bytes()
-            .split(|byte| *byte == b'?')
-            .next()
-            .unwrap_or_default();
-        return Err(HttpGetError::Redirected(EscapedBytes(location).to_string()));
+    Ok((connection, response))
+}
+
+fn redirect_location(response: &Response<Incoming>) -> Option<&[u8]> {
+    let location = response.headers().get(header::LOCATION)?;
+    response.status().is_redirection().then_some(location.as_bytes())
+}
+
+/// The URL that `location` stands for in a response from `base`, unless it is invalid or less secure.
+fn resolve_redirect(base: &Uri, location: &[u8]) -> Option<Uri> {
+    // The query stays as it is, because servers do not escape one such as `match[]=up`.
+    let location = str::from_utf8(location).ok()?;
+    let (reference, query) = location.split_at(location.find(['?', '#']).unwrap_or(location.len()));
+
+    let base_text = format!("{}://{}{}", base.scheme()?, base.authority()?, base.path());
+    let resolved = UriReferenceStr::new(reference)
+        .ok()?
+        .resolve_against(UriAbsoluteStr::new(&base_text).ok()?);
+    let url: Uri = format!("{resolved}{query}").parse().ok()?;
+
+    let is_allowed = is_https(&url) || (url.scheme_str() == Some("http") && !is_https(base));
+    is_allowed.then_some(url)
+}
+
+fn redirect_error(location: &[u8]) -> HttpGetError {
+    // The query string of a login page may contain a token.
+    let location = location.split(|byte| *byte == b'?').next().unwrap_or_default();
+    HttpGetError::Redirected(EscapedBytes(location).to_string())
+}
+
+/// Returns the body of `response`, unless it is a redirect or its status is not acceptable.
+async fn check_status(
+    is_acceptable: fn(StatusCode) -> bool,
+    mut connection: HttpConnection,
+    response: Response<Incoming>,
+) -> Result<(HttpConnection, Incoming), HttpGetError> {
+    if let Some(location) = redirect_location(&response) {
+        return Err(redirect_error(location));
     }
     if !is_acceptable(response.status()) {
         return Err(HttpGetError::Status(
@@ -261,6 +351,70 @@ mod tests {
             response.unwrap_err().to_string(),
             "redirected to \"https://new.example/\"; use that address"
         );
+    }
+
+    #[test]
+    fn a_location_is_relative_to_its_request_and_never_leaves_tls() {
+        let base = "https://a:1/x/y?match[]=up".parse().unwrap();
+        let resolve = |location: &str| Some(resolve_redirect(&base, location.as_bytes())?.to_string());
+
+        for (location, expected) in [
+            ("/metrics/?match[]=up", "https://a:1/metrics/?match[]=up"),
+            ("../z#top", "https://a:1/z"),
+            ("?page=2", "https://a:1/x/y?page=2"),
+            ("//b/m", "https://b/m"),
+        ] {
+            assert_eq!(resolve(location).as_deref(), Some(expected));
+        }
+        assert_eq!(["http://a:1/", "file:///etc/passwd", "/a b"].map(resolve), [None, None, None]);
+    }
+
+    /// Answers a request with each of `heads`, and returns whether each request had the passcode.
+    async fn respond(listener: &TcpListener, heads: &[&str]) -> Vec<bool> {
+        let mut has_passcode = Vec::new();
+        for head in heads {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut request = Vec::new();
+            client.read_buf(&mut request).await.unwrap();
+            has_passcode.push(String::from_utf8(request).unwrap().contains("sea-mail"));
+
+            let response = format!("HTTP/1.1 {head}\r\nContent-Length: 0\r\n\r\n");
+            client.write_all(response.as_bytes()).await.unwrap();
+        }
+        has_passcode
+    }
+
+    #[tokio::test]
+    async fn a_few_redirects_are_followed_and_only_the_first_origin_gets_the_passcode() {
+        let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let [url, other_url] =
+            [&first, &second].map(|listener| format!("http://{}/m", listener.local_addr().unwrap()));
+        let get = async || {
+            let headers = [("authorization", "Bearer sea-mail".to_owned())];
+            let tls = LazyTlsCredentials::default();
+            let result = StreamingHttpResponse::get_following_redirects(
+                &url.parse().unwrap(),
+                &headers,
+                Duration::from_secs(60),
+                &tls,
+            )
+            .await;
+            result.err().map(|error| error.to_string())
+        };
+        let to_same_origin = "307 Temporary Redirect\r\nLocation: /m/";
+        let redirects = [to_same_origin, &format!("302 Found\r\nLocation: {other_url}")];
+
+        let outcome = tokio::join!(get(), respond(&first, &redirects), respond(&second, &["200 OK"]));
+        assert_eq!(outcome, (None, vec![true, true], vec![false]));
+
+        let (error, ..) =
+            tokio::join!(get(), respond(&first, &redirects), respond(&second, &["401 Unauthorized"]));
+        assert_eq!(error, Some(format!("redirected to \"{other_url}\"; use that address")));
+
+        let endless_redirects = [to_same_origin; MAX_REDIRECTS + 1];
+        let (error, _) = tokio::join!(get(), respond(&first, &endless_redirects));
+        assert_eq!(error.unwrap(), "redirected more than 10 times");
     }
 
     #[tokio::test]

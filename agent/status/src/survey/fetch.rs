@@ -227,6 +227,7 @@ fn classify_error(error: &HttpGetError, is_connected: bool) -> NodeQueryErrorKin
         }
         HttpGetError::Status(..)
         | HttpGetError::Redirected(_)
+        | HttpGetError::TooManyRedirects
         | HttpGetError::TooLong(_)
         | HttpGetError::NotUtf8 => NodeQueryErrorKind::UnexpectedResponse,
     }

@@ -77,6 +77,8 @@ pub enum NetworkFailure {
 pub enum BrokerErrorKind {
     /// The user lacks a permission on Artemis or ActiveMQ Classic.
     NoPermission,
+    /// Artemis has rejected a message without naming the cause, as 2.58 does for a missing permission.
+    SendFailed,
     /// The RabbitMQ queue exists with different arguments.
     QueueArgumentsMismatch,
     /// The user lacks a permission on RabbitMQ.

@@ -33,7 +33,7 @@ mod version;
 pub use codec::{ConnectedFrame, UpstreamReceiptFrame};
 pub use connection::{ReceiptOrMessageFrame, StompClientConnection, StompTransport};
 pub use error::{StompHandshakeError, UpstreamSessionError};
-pub use error_text::{DRAINED_MESSAGE, GRAPHITE_PORT_MESSAGE};
+pub use error_text::{ARTEMIS_ERROR_PREFIX, DRAINED_MESSAGE, GRAPHITE_PORT_MESSAGE};
 pub use head::{MissingNulError, find_body_end, parse_content_length, strip_trailing_cr, write_frame_head};
 pub use heartbeat::{negotiate_heartbeat_interval, parse_heartbeat_header};
 pub use login::{BackslashEscaping, StompLogin};

@@ -418,7 +418,12 @@ impl StompClientConnection {
         };
         let Some(raw_frame) = raw_frame else { return Ok(None) };
 
-        let frame = codec::parse_frame(raw_frame, self.connected.version)?;
+        let mut frame = codec::parse_frame(raw_frame, self.connected.version)?;
+        if let UpstreamFrame::Error(text) = &mut frame
+            && self.connected.is_artemis()
+        {
+            text.insert_str(0, error_text::ARTEMIS_ERROR_PREFIX);
+        }
         Ok(Some(frame))
     }
 

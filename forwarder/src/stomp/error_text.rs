@@ -7,13 +7,18 @@ pub const GRAPHITE_PORT_MESSAGE: &str = "this port takes Graphite lines";
 /// An agent sends this while it is being drained. Released nodes match on this text.
 pub const DRAINED_MESSAGE: &str = "this agent is being drained, and takes no new metrics";
 
+/// A connection puts this before the errors of a broker whose `server` header names Artemis. The text alone does not tell it
+/// from ActiveMQ Classic, which needs other remedies.
+pub const ARTEMIS_ERROR_PREFIX: &str = "Artemis: ";
+
 /// Case is ignored. RabbitMQ always has its error code in the `message` header, but only some releases repeat it in the body.
-const ERROR_PHRASES: [(&str, LinkErrorKind); 10] = [
+const ERROR_PHRASES: [(&str, LinkErrorKind); 11] = [
     ("does not have permission", LinkErrorKind::Broker(BrokerErrorKind::NoPermission)),
     ("is not authorized to", LinkErrorKind::Broker(BrokerErrorKind::NoPermission)),
     ("inequivalent arg", LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch)),
     ("access_refused", LinkErrorKind::Broker(BrokerErrorKind::AccessRefused)),
     ("max-disk-usage", LinkErrorKind::Broker(BrokerErrorKind::DiskFull)),
+    ("AMQ339011", LinkErrorKind::Broker(BrokerErrorKind::SendFailed)),
     ("is down or inaccessible", LinkErrorKind::Broker(BrokerErrorKind::NodeDown)),
     ("Virtual host '", LinkErrorKind::Broker(BrokerErrorKind::VhostUnavailable)),
     ("no queue '", LinkErrorKind::QueueNotFound),

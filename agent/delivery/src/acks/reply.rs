@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use forwarder::link_error::{BrokerErrorKind, ClassifyLinkError as _, LinkErrorKind};
-use forwarder::stomp::{StompClientConnection, UpstreamSessionError};
+use forwarder::stomp::{ARTEMIS_ERROR_PREFIX, StompClientConnection, UpstreamSessionError};
 use forwarder::{Epoch, WallTime};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
@@ -170,9 +170,11 @@ pub fn reply_queue_remedy(error: &str) -> &'static str {
         LinkErrorKind::Broker(BrokerErrorKind::QueueArgumentsMismatch) => {
             "Delete that reply queue with `rabbitmqctl delete_queue`. It contains no metrics, and the agent recreates it"
         }
+        _ if error.starts_with(ARTEMIS_ERROR_PREFIX) => {
+            "In broker.xml, add a 'security-setting' for the match '/queue/packetboat.acks.#'; see docs/reference/brokers.md"
+        }
         _ => {
-            "Allow the user to create, read and write the queues 'packetboat.acks.>', on Artemis with a 'security-setting' \
-             for the match '/queue/packetboat.acks.#'; see docs/reference/brokers.md"
+            "Allow the user to create, read and write the queues 'packetboat.acks.>'; see docs/reference/brokers.md"
         }
     }
 }
@@ -192,6 +194,9 @@ pub fn private_queue_remedy(error: &str, queue: &str) -> String {
                 "Give `headers.send` and `headers.subscribe` the same queue arguments, and replace '{name}'"
             )
         }
+        _ if error.starts_with(ARTEMIS_ERROR_PREFIX) => format!(
+            "In broker.xml, add a 'security-setting' for the match '/queue/{name}'; see docs/reference/brokers.md"
+        ),
         _ => format!(
             "Let the agents create and write '{name}', and the consumers read it. The broker's limit on queues must \
              allow for it too"

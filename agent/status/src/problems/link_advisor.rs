@@ -302,6 +302,10 @@ impl LinkRemedyAdvisor {
             BrokerErrorKind::NoPermission => {
                 format!("On {host}, grant the link's user this permission in the `security-setting` of broker.xml, or the `authorizationEntry` of activemq.xml")
             }
+            BrokerErrorKind::SendFailed => format!(
+                "The Artemis log on {host} has the cause. Usually the link's user lacks the `send` permission in the \
+                 `security-setting` of broker.xml, or the address is full"
+            ),
             BrokerErrorKind::QueueArgumentsMismatch => {
                 "The queue was created with different headers: correct the broker's `headers` in the topology, or \
                  drain and delete the queue so that the link recreates it"

@@ -79,7 +79,9 @@ fn survives_strangers_purges_and_denials(kind: BrokerKind) {
     mesh.restart_consumers();
     mesh.wait_for_mode("denied");
     mesh.wait_for_whisper(&carbon);
-    assert!(mesh.check_node("us").contains("FAULT  data queue"), "{}", mesh.check_node("us"));
+    let check = mesh.check_node("us");
+    assert!(check.contains("FAULT  data queue"), "{check}");
+    assert_eq!(check.contains("broker.xml"), kind == BrokerKind::Artemis, "{check}");
     poll_until(WAIT_TIMEOUT, "the refusal", || check_problem_reported(&mesh.consumers[0], "private queue"));
 
     broker.allow_only_queues(&queues[..1]);

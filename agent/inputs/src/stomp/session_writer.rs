@@ -46,7 +46,7 @@ pub(super) struct QueuedSessionWrite {
 /// The reason the writer stopped.
 #[derive(Debug)]
 pub(super) enum SessionWriterStopReason {
-    /// All commands were executed. Lines without a receipt may still be waiting for their commit.
+    /// All commands were executed, and all lines are committed.
     Done,
     /// A commit failed, and the client was sent an ERROR.
     CommitFailed(CommitError),
@@ -234,14 +234,15 @@ impl<W: ConnectionWriteHalf> StompSessionWriter<W> {
         }
     }
 
-    /// Stops accepting commands. Lines without a receipt wait for the next group commit, but the session does not: a
-    /// script that connects for each metric would otherwise cause one fsync per metric.
+    /// Stops accepting commands. A script may take our close for a receipt, so the session waits for the commit of its
+    /// lines. That is the next group commit, or a script that connects for each metric would cause one fsync per metric.
     fn close_without_frames(&mut self) {
         self.is_closing = true;
-
-        // A commit that has already failed stays, so that the session ends with its error.
-        self.awaiting_commit
-            .pop_back_if(|last| last.receipts.frames.is_empty() && last.commit.abandon().is_ok());
+        if let Some(last) = self.awaiting_commit.back()
+            && last.receipts.frames.is_empty()
+        {
+            last.commit.abandon();
+        }
     }
 
     /// Handles the result of the oldest pending commit by writing its receipts or an ERROR.

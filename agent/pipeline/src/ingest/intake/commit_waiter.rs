@@ -54,13 +54,11 @@ impl CommitWaiter {
         }
     }
 
-    /// Leaves the lines to the next group commit, because their sender has left. Returns the error of a commit that has
-    /// already failed. The spool counts the lines of a later failure as lost.
-    pub fn abandon(&self) -> Result<(), CommitError> {
+    /// Signals that the sender has left, so that the spool counts the lines as lost if their commit fails.
+    pub fn abandon(&self) {
         for commit in &self.commits {
             commit.abandon();
         }
-        self.failure().map_or(Ok(()), Err)
     }
 
     /// Waits like [`Self::expedite_and_wait`], but does not request an early commit. Cancel-safe.

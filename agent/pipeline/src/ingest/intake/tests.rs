@@ -374,7 +374,7 @@ async fn lines_wait_a_quarter_of_a_second_unless_their_sender_waits() {
 async fn scripts_that_do_not_wait_share_their_commits() {
     let commits = run_and_count_commits("a", None, async |intake, _| {
         for _ in 0..100 {
-            assert_eq!(send_line(intake, 'a').await.abandon(), Ok(()));
+            send_line(intake, 'a').await.abandon();
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })

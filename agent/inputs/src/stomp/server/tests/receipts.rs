@@ -262,30 +262,21 @@ async fn complete_frames_are_kept_after_their_client_has_disconnected() {
     .await;
 }
 
-/// Nothing is committed until the test starts the sealing, so a session that waited for its commit would never close.
 #[tokio::test]
-async fn a_session_without_receipts_closes_before_its_lines_are_committed() {
-    let start_sealing = CancellationToken::new();
-    with_controlled_sealing(
-        default_settings(),
-        start_sealing.clone(),
-        false,
-        async |rig: TestStompServer| {
-            for last_frame in ["DISCONNECT\n\n\0", ""] {
-                let mut client = rig.connect().await;
-                client
-                    .write(&format!("SEND\ndestination:/queue/graphite\n\na 1 1700000002\0{last_frame}"))
-                    .await;
-                client.stream.shutdown().await.unwrap();
-                assert_eq!(client.read_to_end().await, "");
-            }
-            assert_eq!(rig.report().await.accepted.lines, 0);
+async fn a_session_without_receipts_closes_after_its_lines_are_committed() {
+    with_server(default_settings(), async |rig: TestStompServer| {
+        for (last_frame, total_lines) in [("DISCONNECT\n\n\0", 1), ("", 2)] {
+            let mut client = rig.connect().await;
+            client
+                .write(&format!("SEND\ndestination:/queue/graphite\n\na 1 1700000002\0{last_frame}"))
+                .await;
+            client.stream.shutdown().await.unwrap();
 
-            start_sealing.cancel();
-            rig.wait_for_accepted_lines(2).await;
-            rig.stop();
-        },
-    )
+            assert_eq!(client.read_to_end().await, "");
+            assert_eq!(rig.report().await.accepted.lines, total_lines);
+        }
+        rig.stop();
+    })
     .await;
 }
 

@@ -7,6 +7,7 @@ pub(super) mod interior_pages;
 pub(super) mod reserve;
 #[cfg(test)]
 pub(super) mod small_disk;
+pub(super) mod volatile;
 pub(super) mod wal;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};

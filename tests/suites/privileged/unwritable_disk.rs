@@ -1,9 +1,11 @@
-//! An agent that cannot write to its disk fails to start and reports the cause.
+//! An agent that cannot write to its disk fails to start and reports the cause. One whose disk is volatile fails the check.
 
+use std::process::Command;
 use std::time::Duration;
 
 use tests::deployment::single_agent::{AgentFixture, assert_contains_all, expect_startup_failure};
 use tests::faults::small_disk::SmallDisk;
+use tests::packetboat::{binary_path, lossy_text};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const FAILURE_EXIT_CODE: i32 = 1;
@@ -42,4 +44,25 @@ fn a_disk_without_inodes_is_named_in_the_error() {
         FAILURE_EXIT_CODE,
     );
     assert_contains_all(&error, &["no free inode", "df -i"]);
+}
+
+#[test]
+fn a_spool_on_an_overlay_over_a_tmpfs_fails_the_check() {
+    let fixture = AgentFixture::new("overlay");
+    let dir = fixture.scratch().path();
+    let topology = fixture.write_topology(&format!("dir: {}/merged, max_size: 16MiB", dir.display()));
+
+    let script = "mkdir lower memory merged
+        mount -t tmpfs -o size=64m tmpfs memory
+        mkdir memory/upper memory/work
+        mount -t overlay -o lowerdir=$PWD/lower,upperdir=$PWD/memory/upper,workdir=$PWD/memory/work overlay merged
+        $0 topology check $1 --node edge";
+    let mut command = Command::new("unshare");
+    command
+        .args(["--mount", "sh", "-ec", script])
+        .arg(binary_path())
+        .arg(topology);
+    let check = command.current_dir(dir).output().unwrap();
+
+    assert!(lossy_text(&check.stdout).contains("is on a tmpfs file system"), "{check:?}");
 }

@@ -204,18 +204,6 @@ pub fn disk_free_bytes(path: &Path) -> io::Result<u64> {
     Ok(disk.f_bavail * disk.f_frsize)
 }
 
-/// The type of the file system of `dir`, if that keeps its files only in memory.
-pub fn memory_file_system(dir: &Path) -> Option<&'static str> {
-    const TMPFS_MAGIC: i128 = 0x0102_1994;
-    const RAMFS_MAGIC: i128 = 0x8584_58f6;
-
-    match i128::from(rustix::fs::statfs(dir).ok()?.f_type) {
-        TMPFS_MAGIC => Some("tmpfs"),
-        RAMFS_MAGIC => Some("ramfs"),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,9 @@ mod attributes;
 mod collisions;
 pub(crate) mod json;
 mod messages;
+mod metric;
 mod names;
+mod scopes;
 pub(crate) mod series;
 #[cfg(test)]
 mod tests;

@@ -54,7 +54,7 @@ fn general_hint(reason: RejectionReason) -> &'static str {
             "set OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE=cumulative on the sender, or `otlp_deltas: pass` on the agent"
         }
         RejectionReason::SamePath => {
-            "two series differ only in punctuation, or in an attribute that `otlp_names` omits"
+            "two series differ only in punctuation, or in something that their names omit"
         }
         RejectionReason::Frame => "the agent rejected the STOMP frame; its status and its log show the error",
         RejectionReason::OutOfOrder => {

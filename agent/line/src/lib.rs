@@ -90,7 +90,7 @@ pub enum RejectionReason {
     TooManySeries,
     /// An OpenTelemetry point has delta temporality.
     Delta,
-    /// A template maps two points in a request to the same path.
+    /// Two different OpenTelemetry points in a request have the same series and timestamp.
     SamePath,
     /// The line was in a STOMP frame that was rejected, or that followed a rejected one.
     Frame,

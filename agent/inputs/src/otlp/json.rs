@@ -38,7 +38,9 @@ static EXPORT_REQUEST: OtlpMessageSchema =
 static RESOURCE_METRICS: OtlpMessageSchema =
     OtlpMessageSchema(&[("resource", 1, Nested(&RESOURCE)), ("scopeMetrics", 2, Nested(&SCOPE_METRICS))]);
 static RESOURCE: OtlpMessageSchema = OtlpMessageSchema(&[("attributes", 1, Nested(&KEY_VALUE))]);
-static SCOPE_METRICS: OtlpMessageSchema = OtlpMessageSchema(&[("metrics", 2, Nested(&METRIC))]);
+static SCOPE_METRICS: OtlpMessageSchema =
+    OtlpMessageSchema(&[("scope", 1, Nested(&SCOPE)), ("metrics", 2, Nested(&METRIC))]);
+static SCOPE: OtlpMessageSchema = OtlpMessageSchema(&[("name", 1, Text), ("version", 2, Text)]);
 static METRIC: OtlpMessageSchema = OtlpMessageSchema(&[
     ("name", 1, Text),
     ("description", 2, Text),

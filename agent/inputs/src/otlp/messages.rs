@@ -12,7 +12,10 @@ pub(super) mod otlp_field {
     pub(crate) const RESOURCE_METRICS_RESOURCE: u64 = 1;
     pub(crate) const RESOURCE_METRICS_SCOPE_METRICS: u64 = 2;
     pub(crate) const RESOURCE_ATTRIBUTES: u64 = 1;
+    pub(crate) const SCOPE_METRICS_SCOPE: u64 = 1;
     pub(crate) const SCOPE_METRICS_METRICS: u64 = 2;
+    pub(crate) const SCOPE_NAME: u64 = 1;
+    pub(crate) const SCOPE_VERSION: u64 = 2;
 
     pub(crate) const METRIC_NAME: u64 = 1;
     pub(crate) const METRIC_DESCRIPTION: u64 = 2;

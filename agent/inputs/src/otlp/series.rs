@@ -22,9 +22,11 @@ use super::attributes::{OtlpAttributeTranslator, TranslatedAttributes, put_joine
 use super::collisions::ResourceSeriesSketch;
 use super::messages::{
     AggregationTemporality, ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar,
-    SummaryDataPoint, ValueAtQuantile, otlp_field, prometheus_field,
+    SummaryDataPoint, ValueAtQuantile, prometheus_field,
 };
+use super::metric::OtlpMetricType;
 use super::names::{self, PrometheusUnit, ResourceAttributes};
+use super::scopes::InstrumentationScope;
 use super::values::{NS_PER_MS, STALE_MARKER_BITS, put_label, to_native_histogram};
 
 /// The attributes that become `job` and `instance`.
@@ -33,8 +35,8 @@ const IDENTITY_ATTRIBUTES: [&str; 3] = ["service.namespace", "service.name", "se
 const HOST_ATTRIBUTES: [&str; 3] = ["k8s.pod.name", "host.name", "host.id"];
 /// The maximum total size of one point's series.
 const MAX_POINT_SERIES_BYTES: usize = 1 << 20;
-/// The maximum number of points per request that are checked for duplicate paths.
-const MAX_TRACKED_PATHS: usize = 50_000;
+/// The maximum number of points per request that are checked for a shared series.
+pub(super) const MAX_TRACKED_SERIES: usize = 50_000;
 const METRIC_NAME_LABEL: &str = "__name__";
 /// For points that have neither an `le` nor a `quantile` label.
 const NO_BOUND_LABEL: &str = "";
@@ -52,17 +54,6 @@ enum PrometheusMetricType {
     Summary = 5,
 }
 
-/// The metric type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OtlpMetricType {
-    Gauge,
-    UpDownSum,
-    Counter,
-    Histogram,
-    ExponentialHistogram,
-    Summary,
-}
-
 /// Writes series, and holds the state of the current resource, metric and point.
 pub(crate) struct OtlpSeriesWriter<'a> {
     pub(super) settings: &'a OtlpSettings,
@@ -72,8 +63,8 @@ pub(crate) struct OtlpSeriesWriter<'a> {
     default_host: &'a str,
     /// The latest timestamp for [`TARGET_INFO`]. A later sample would make Prometheus reject current samples.
     max_target_info_ms: i64,
-    /// Hashes of the paths and timestamps seen so far.
-    path_hashes: foldhash::HashSet<u64>,
+    /// The hash of each point so far, by the hash of its series and timestamp.
+    point_hashes: foldhash::HashMap<u64, u64>,
     attribute_translator: OtlpAttributeTranslator,
 
     // The current resource.
@@ -121,7 +112,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             rules: None,
             default_host,
             max_target_info_ms: now.0.saturating_add(MAX_TARGET_INFO_AHEAD_MS),
-            path_hashes: foldhash::HashSet::default(),
+            point_hashes: foldhash::HashMap::default(),
             attribute_translator: OtlpAttributeTranslator::new(&settings.names),
             resource: ResourceAttributes::new(),
             identity_labels: TranslatedAttributes::new(),
@@ -184,6 +175,11 @@ impl<'a> OtlpSeriesWriter<'a> {
         if !has_instance && let Some(host) = self.find_unpromoted_host(&resource) {
             let instance = self.attribute_translator.translate("instance".to_owned(), host);
             self.promoted_attributes.push(instance);
+        }
+
+        // Resources that share their labels get a warning instead, which names the attribute to promote.
+        if !self.has_path_template() {
+            self.point_hashes.clear();
         }
 
         self.sampled_series = ResourceSeriesSketch::default();
@@ -274,13 +270,23 @@ impl<'a> OtlpSeriesWriter<'a> {
             return None;
         }
 
-        let attributes: TranslatedAttributes = take(&mut self.resource)
+        let mut attributes: TranslatedAttributes = take(&mut self.resource)
             .into_iter()
             .filter(|(key, _)| !IDENTITY_ATTRIBUTES.contains(&key.as_str()))
             .map(|(key, value)| self.attribute_translator.translate(key, value))
             .collect();
         if attributes.is_empty() {
             return None;
+        }
+
+        // Queries join it to the points by `job` and `instance`.
+        if let Some(instance) = self
+            .promoted_attributes
+            .iter()
+            .find(|attribute| attribute.label == "instance")
+        {
+            attributes.retain(|attribute| attribute.label != instance.label);
+            attributes.push(Rc::clone(instance));
         }
 
         self.begin_metric(
@@ -294,25 +300,24 @@ impl<'a> OtlpSeriesWriter<'a> {
         Some(time_range_ms)
     }
 
-    /// Writes the series of a point.
+    /// Writes the series of a point, with the labels of `scope` if there is one.
     pub(super) fn write_point(
         &mut self,
         kind: OtlpMetricType,
         message: &[u8],
+        scope: Option<InstrumentationScope<'_>>,
     ) -> Result<(), RejectionReason> {
-        let attributes_field = match kind {
-            OtlpMetricType::Gauge | OtlpMetricType::UpDownSum | OtlpMetricType::Counter => {
-                otlp_field::NUMBER_POINT_ATTRIBUTES
-            }
-            OtlpMetricType::Histogram => otlp_field::HISTOGRAM_POINT_ATTRIBUTES,
-            OtlpMetricType::ExponentialHistogram => otlp_field::EXPONENTIAL_POINT_ATTRIBUTES,
-            OtlpMetricType::Summary => otlp_field::SUMMARY_POINT_ATTRIBUTES,
-        };
         let mut attributes = self
             .attribute_translator
-            .read_point_attributes(message, attributes_field)
+            .read_point_attributes(message, kind.attributes_field())
             .ok_or(RejectionReason::Value)?;
         self.add_promoted_attributes(&mut attributes);
+        for (label, value) in scope.into_iter().flat_map(InstrumentationScope::labels) {
+            attributes.push(
+                self.attribute_translator
+                    .translate(label.to_owned(), value.to_owned()),
+            );
+        }
 
         match kind {
             OtlpMetricType::Gauge => {
@@ -341,17 +346,31 @@ impl<'a> OtlpSeriesWriter<'a> {
         self.sampled_series
             .add((&self.metric_name, &self.path, &self.labels), self.time_ms, is_dropped);
 
-        // Different attributes can map to the same path, where one point would overwrite the other.
-        if let Some(path) = &self.path
-            && self.path_hashes.len() < MAX_TRACKED_PATHS
-        {
-            let hash = self.path_hashes.hasher().hash_one((path, self.time_ms, kind as u8));
-            let is_new = self.path_hashes.insert(hash);
-            if !is_new {
-                return Err(RejectionReason::SamePath);
-            }
+        if self.overwrites_another_point(kind, message) {
+            return Err(RejectionReason::SamePath);
         }
         Ok(())
+    }
+
+    /// Whether a different point had the series and the timestamp of the current one, as `a.b` and `a_b` do.
+    fn overwrites_another_point(&mut self, kind: OtlpMetricType, message: &[u8]) -> bool {
+        // The other types add suffixes or labels of their own.
+        let kind = match kind {
+            OtlpMetricType::UpDownSum | OtlpMetricType::Counter => OtlpMetricType::Gauge,
+            kind => kind,
+        };
+        let name = self.path.as_ref().unwrap_or(&self.metric_name);
+        let hasher = self.point_hashes.hasher();
+        let series_hash = hasher.hash_one((name, &self.labels, self.time_ms, kind as u8));
+        let point_hash = hasher.hash_one(message);
+
+        if self.point_hashes.len() >= MAX_TRACKED_SERIES {
+            return false;
+        }
+        *self.point_hashes.entry(series_hash).or_insert(point_hash) != point_hash
+            && !self
+                .rules
+                .is_some_and(|rules| are_all_series_dropped(rules, &self.output))
     }
 
     /// Adds each promoted resource attribute for which the point has no value, or an empty one.

@@ -153,6 +153,12 @@ fn hosts_without_an_instance_id_get_a_series_each() {
 
         let series = translate_json(&request.to_string(), "prometheus");
         assert_eq!(series[0], format!("cart_wait_seconds;instance={expected_instance} 1"));
+        assert!(
+            series[1]
+                .split([';', ' '])
+                .any(|label| label == format!("instance={expected_instance}")),
+            "{series:?}"
+        );
     }
 }
 
@@ -281,6 +287,39 @@ fn two_series_never_share_a_path() {
     let metrics = ["<5", ">5"]
         .map(|size| json_metric("sum", json!({ "asInt": 1, "attributes": [json_attribute("k", size)] })));
     assert_eq!(translate_json(&json_request(&metrics), "{name}"), ["cart.wait.k._5 1", "same_path"]);
+}
+
+#[test]
+fn a_point_never_overwrites_a_different_one() {
+    let metrics = [("a.b", 1), ("a.b", 1), ("a_b", 2)].map(|(key, value)| {
+        json_metric("gauge", json!({ "asInt": value, "attributes": [json_attribute(key, "x")] }))
+    });
+
+    let series = "cart_wait_seconds;a_b=x;job=shop 1";
+    assert_eq!(translate_json(&json_request(&metrics), "prometheus")[..3], [series, series, "same_path"]);
+}
+
+#[test]
+fn only_points_that_several_scopes_report_get_the_labels_of_their_scope() {
+    let scope = |name: &str, value: u32| {
+        let metrics = ["shared", name].map(|route| {
+            json_metric("gauge", json!({ "asInt": value, "attributes": [json_attribute("route", route)] }))
+        });
+        json!({ "scope": { "name": name }, "metrics": metrics })
+    };
+    let request =
+        json!({ "resourceMetrics": [{ "scopeMetrics": [scope("db", 500), scope("web", 5)] }] }).to_string();
+
+    assert_eq!(
+        translate_json(&request, "prometheus"),
+        [
+            "cart_wait_seconds;otel_scope_name=db;route=shared 500",
+            "cart_wait_seconds;route=db 500",
+            "cart_wait_seconds;otel_scope_name=web;route=shared 5",
+            "cart_wait_seconds;route=web 5"
+        ]
+    );
+    assert_eq!(translate_json(&request, "{name}")[2], "cart.wait.otel_scope_name.web.route.shared 5");
 }
 
 #[test]

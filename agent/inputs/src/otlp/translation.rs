@@ -1,14 +1,16 @@
 //! Iterates over the resources, metrics and points in a request, enforces size limits, and emits their series. Does no
 //! I/O and keeps no state between requests.
 
-use forwarder::remote_write::protobuf::{MalformedProtobufError, ProtobufReader, ProtobufValue};
+use forwarder::remote_write::protobuf::{MalformedProtobufError, ProtobufReader};
 use line::RejectionReason;
 use prost::Message as _;
 
 use super::collisions::ResourceSeriesSketch;
 use super::messages::{AggregationTemporality, OtlpKeyValue, otlp_field};
+use super::metric::OtlpMetric;
 use super::names::ResourceAttributes;
-use super::series::{OtlpMetricType, OtlpSeriesWriter};
+use super::scopes::{AmbiguousPoints, InstrumentationScope, visit_metrics};
+use super::series::OtlpSeriesWriter;
 use super::values::format_attribute_value;
 use crate::remote_write::pipeline::expected_chunk_bytes;
 
@@ -24,17 +26,10 @@ const MAX_REQUEST_SERIES_BYTES: usize = 256 << 20;
 /// The maximum number and total size of a resource's attributes.
 const MAX_RESOURCE_ATTRIBUTES: usize = 1024;
 const MAX_RESOURCE_BYTES: usize = 1 << 20;
-/// The maximum length of a metric's name, unit or description.
-const MAX_TEXT_BYTES: usize = 4096;
 /// A rejected point is charged like a small point, so that [`MAX_REQUEST_SERIES_BYTES`] also bounds CPU time.
 const MIN_CHARGED_BYTES: usize = 128;
 /// The memory that is reserved for decoding a point, per encoded byte.
 const DECODED_SIZE_FACTOR: usize = 64;
-
-/// The values of `aggregation_temporality`.
-const TEMPORALITY_UNSPECIFIED: u64 = 0;
-const TEMPORALITY_DELTA: u64 = 1;
-const TEMPORALITY_CUMULATIVE: u64 = 2;
 
 /// Returns the maximum memory needed to translate a message of `bytes` bytes.
 pub(crate) fn translation_memory_bytes(bytes: usize) -> usize {
@@ -95,15 +90,10 @@ impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> R
     fn translate_resource(&mut self, resource_metrics: &[u8]) -> Result<(), E> {
         self.writer.begin_resource(read_resource(resource_metrics)?);
 
-        visit_fields_with_number(
-            resource_metrics,
-            otlp_field::RESOURCE_METRICS_SCOPE_METRICS,
-            |scope_metrics| {
-                visit_fields_with_number(scope_metrics, otlp_field::SCOPE_METRICS_METRICS, |metric| {
-                    self.translate_metric(metric)
-                })
-            },
-        )?;
+        let ambiguous_points = AmbiguousPoints::find(resource_metrics)?;
+        visit_metrics(resource_metrics, |scope, metric| {
+            self.translate_metric(scope, metric, &ambiguous_points)
+        })?;
 
         (self.on_event)(OtlpTranslationOutput::ResourceComplete(
             &self.writer.resource,
@@ -112,7 +102,12 @@ impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> R
         self.emit_target_info()
     }
 
-    fn translate_metric(&mut self, message: &[u8]) -> Result<(), E> {
+    fn translate_metric(
+        &mut self,
+        scope: InstrumentationScope<'_>,
+        message: &[u8],
+        ambiguous_points: &AmbiguousPoints,
+    ) -> Result<(), E> {
         let Some(metric) = OtlpMetric::parse(message).map_err(OtlpTranslationError::from)? else {
             return Ok(());
         };
@@ -120,18 +115,24 @@ impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> R
         self.writer
             .begin_metric(metric.kind, metric.temporality, metric.name, metric.help, metric.unit);
         visit_fields_with_number(metric.points, otlp_field::DATA_POINTS, |point| {
-            self.translate_point(&metric, point)
+            let scope = ambiguous_points.contains(&metric, point).then_some(scope);
+            self.translate_point(&metric, point, scope)
         })
     }
 
-    /// Emits the series of `point`, or its rejection.
-    fn translate_point(&mut self, metric: &OtlpMetric<'_>, point: &[u8]) -> Result<(), E> {
+    /// Emits the series of `point`, or its rejection. A `scope` becomes a part of their names.
+    fn translate_point(
+        &mut self,
+        metric: &OtlpMetric<'_>,
+        point: &[u8],
+        scope: Option<InstrumentationScope<'_>>,
+    ) -> Result<(), E> {
         let is_delta = metric.temporality == AggregationTemporality::Delta;
         let result = match metric.rejection {
             Some(reason) => Err(reason),
             None if is_delta && !self.writer.settings.forwards_deltas => Err(RejectionReason::Delta),
             None if point.len() > MAX_POINT_BYTES => Err(RejectionReason::TooLong),
-            None => self.writer.write_point(metric.kind, point),
+            None => self.writer.write_point(metric.kind, point, scope),
         };
         self.charge_output_size_limit()?;
 
@@ -175,7 +176,7 @@ impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> R
 }
 
 /// Calls `visit` with the content of each field of `message` that has this `field_number`.
-fn visit_fields_with_number<'m, E: From<OtlpTranslationError>>(
+pub(super) fn visit_fields_with_number<'m, E: From<OtlpTranslationError>>(
     message: &'m [u8],
     field_number: u64,
     mut visit: impl FnMut(&'m [u8]) -> Result<(), E>,
@@ -214,103 +215,4 @@ fn read_resource(resource_metrics: &[u8]) -> Result<ResourceAttributes, OtlpTran
     })?;
 
     Ok(resource)
-}
-
-/// A metric whose points are not decoded yet.
-struct OtlpMetric<'m> {
-    name: &'m str,
-    help: &'m str,
-    unit: &'m str,
-    kind: OtlpMetricType,
-    temporality: AggregationTemporality,
-    /// The message that contains the points.
-    points: &'m [u8],
-    /// The reason for rejecting all points, if any.
-    rejection: Option<RejectionReason>,
-}
-
-impl<'m> OtlpMetric<'m> {
-    /// Returns `None` if the metric has no points of a supported type.
-    fn parse(message: &'m [u8]) -> Result<Option<Self>, MalformedProtobufError> {
-        let mut raw_name: &[u8] = &[];
-        let mut raw_help: &[u8] = &[];
-        let mut raw_unit: &[u8] = &[];
-        let mut data = None;
-        let mut fields = ProtobufReader(message);
-        while let Some((number, value)) = fields.next()? {
-            match number {
-                otlp_field::METRIC_NAME => raw_name = value.bytes()?,
-                otlp_field::METRIC_DESCRIPTION => raw_help = value.bytes()?,
-                otlp_field::METRIC_UNIT => raw_unit = value.bytes()?,
-                otlp_field::METRIC_GAUGE => data = Some((OtlpMetricType::Gauge, value.bytes()?)),
-                otlp_field::METRIC_SUM => data = Some((OtlpMetricType::UpDownSum, value.bytes()?)),
-                otlp_field::METRIC_HISTOGRAM => data = Some((OtlpMetricType::Histogram, value.bytes()?)),
-                otlp_field::METRIC_EXPONENTIAL_HISTOGRAM => {
-                    data = Some((OtlpMetricType::ExponentialHistogram, value.bytes()?))
-                }
-                otlp_field::METRIC_SUMMARY => data = Some((OtlpMetricType::Summary, value.bytes()?)),
-                _ => {}
-            }
-        }
-        let Some((mut kind, points)) = data else {
-            return Ok(None);
-        };
-
-        let has_temporality = !matches!(kind, OtlpMetricType::Gauge | OtlpMetricType::Summary);
-        let mut temporality = if has_temporality {
-            TEMPORALITY_UNSPECIFIED
-        } else {
-            TEMPORALITY_CUMULATIVE
-        };
-        let mut data_fields = ProtobufReader(points);
-        while let Some(field) = data_fields.next()? {
-            match field {
-                (otlp_field::AGGREGATION_TEMPORALITY, ProtobufValue::Varint(value)) if has_temporality => {
-                    temporality = value;
-                }
-                (otlp_field::IS_MONOTONIC, ProtobufValue::Varint(1..))
-                    if kind == OtlpMetricType::UpDownSum =>
-                {
-                    kind = OtlpMetricType::Counter;
-                }
-                _ => {}
-            }
-        }
-
-        let name = bounded_utf8_prefix(raw_name);
-        let help = bounded_utf8_prefix(raw_help);
-        let unit = bounded_utf8_prefix(raw_unit);
-
-        // Only the description may be truncated.
-        let is_truncated = name.len() != raw_name.len() || unit.len() != raw_unit.len();
-        let rejection = if name.is_empty() || is_truncated {
-            Some(RejectionReason::Name)
-        } else if !matches!(temporality, TEMPORALITY_DELTA | TEMPORALITY_CUMULATIVE) {
-            Some(RejectionReason::Delta)
-        } else {
-            None
-        };
-
-        Ok(Some(Self {
-            name,
-            help,
-            unit,
-            kind,
-            temporality: match temporality {
-                TEMPORALITY_DELTA => AggregationTemporality::Delta,
-                _ => AggregationTemporality::Cumulative,
-            },
-            points,
-            rejection,
-        }))
-    }
-}
-
-/// Truncates `bytes` at [`MAX_TEXT_BYTES`], or before the first invalid UTF-8.
-fn bounded_utf8_prefix(bytes: &[u8]) -> &str {
-    let prefix = &bytes[..bytes.len().min(MAX_TEXT_BYTES)];
-    match str::from_utf8(prefix) {
-        Ok(text) => text,
-        Err(_) => prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid()),
-    }
 }

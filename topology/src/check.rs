@@ -24,6 +24,7 @@ pub(crate) use read::{addresses, prometheus, quantities};
 
 use crate::diagnostic::TopologyDiagnostic;
 use crate::model::Mesh;
+use crate::poll_collisions;
 use crate::yaml::{YamlDocument, YamlNode};
 
 /// The top-level keys.
@@ -135,12 +136,26 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
     crate::remote_write_paths::adapt_links_to_their_databases(&mut mesh);
     resolve::hold_on_acknowledged_links(&mut mesh);
     resolve::assign_private_queues(&mut mesh);
+    poll_collisions::name_local_munin_nodes(&mut mesh);
 
     // The mesh lacks any invalid link, which would look like another database.
     if root.collector.is_empty() {
         shared_queues::check_readers_have_same_databases(&mesh, &drafts);
+        check_exporters_have_own_series(&mesh, &drafts);
     }
     Ok(mesh)
+}
+
+fn check_exporters_have_own_series(mesh: &Mesh, drafts: &MeshDraft<'_>) {
+    for collision in poll_collisions::find_exporter_collisions(mesh) {
+        if collision.has_two_sources()
+            && let Some(Ok(agent)) = drafts.agents.get(&collision.poll.agent.name)
+            && let Some(value) = &agent.poll_value
+        {
+            let (message, fix) = collision.describe();
+            value.report_conflict(message, fix);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -74,6 +74,7 @@ pub mod mistyped;
 pub mod model;
 pub mod names;
 pub mod plan;
+mod poll_collisions;
 pub mod redact;
 pub mod remote_write_paths;
 pub mod route;

@@ -263,6 +263,8 @@ pub enum PollTarget {
         name: MetricNameTemplate,
         /// Whether to convert counters to per-second rates.
         rate: bool,
+        /// The host in the metric names if the node calls itself `localhost`.
+        fallback_host: String,
     },
     /// A Prometheus exporter.
     Prometheus(ExporterScrapeSettings),
@@ -273,7 +275,8 @@ pub enum PollTarget {
 pub struct ExporterScrapeSettings {
     /// The metrics endpoint.
     pub url: HttpUrl,
-    /// The instance name: host and port, plus the path if other exporters share the host and port.
+    /// The instance name: host and port, plus the path if its query selects a target, or if other exporters share the host and
+    /// port.
     pub instance: String,
     /// The `job` label. Setting it also enables stale markers.
     pub job: Option<String>,

@@ -5,12 +5,14 @@
 
 mod aggregation;
 mod hops;
+mod stored_series;
 mod tracer;
 
 use std::fmt;
 
 use crate::model::{Endpoint, Link, LinkFilter, NamePattern, Rule};
 pub use aggregation::{AggregateResultSeries, NodeAggregation};
+pub(crate) use stored_series::StoredSeries;
 pub use tracer::RouteTracer;
 
 /// A location on a metric's route.

@@ -61,13 +61,11 @@ fn a_probe_of_a_dead_target_reports_the_target() {
         &scratch,
     );
 
-    let poll = format!(
-        "poll: {{ prometheus: '{address}/probe?target=http://{}/', every: 10s }}",
-        dead_target.local_addr().unwrap()
-    );
+    let probe = format!("{address}/probe?target=http://{}/", dead_target.local_addr().unwrap());
+    let poll = format!("poll: {{ prometheus: '{probe}', every: 10s }}");
     let agent = AllInputsAgent::start(scratch, &[&poll]);
-    wait_for_stored_line(&agent, &format!("probe_success;instance={address} 0 "));
-    wait_for_stored_line(&agent, &format!("up;instance={address} 1 "));
+    wait_for_stored_line(&agent, &format!("probe_success;instance={probe} 0 "));
+    wait_for_stored_line(&agent, &format!("up;instance={probe} 1 "));
 
     let text = format!(
         "mesh: m\nagents: {{ a: {{ poll: {{ prometheus: '{address}/probe?module=typo&target=x' }} }} }}"

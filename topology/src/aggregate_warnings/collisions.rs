@@ -12,9 +12,9 @@ use super::name_shape::NameShape;
 use super::sample_input::SampleInput;
 use crate::TopologyDiagnostic;
 use crate::groups::group_by_key;
-use crate::model::{Agent, Aggregate, AggregateFunction, DatabaseUpstream, Mesh, NamePattern};
+use crate::model::{Agent, Aggregate, AggregateFunction, Mesh, NamePattern};
 use crate::names::escape_for_message;
-use crate::route::{HopKind, MetricRouteWaypoint, RouteHop, RouteTracer};
+use crate::route::{RouteTracer, StoredSeries};
 
 /// Comparing different shapes is quadratic, so it stops after this many comparisons. Equal shapes are always checked.
 const MAX_COMPARISONS: usize = 20_000_000;
@@ -39,27 +39,10 @@ struct ShapeSource<'m> {
     placeholder_indices: Vec<usize>,
 }
 
-/// A series at the end of its route.
-#[derive(Clone, PartialEq, Eq, Hash)]
-struct StoredSeries<'m> {
-    /// A database, or a queue whose readers are not in the topology.
-    destination: MetricRouteWaypoint<'m>,
-    tenant: Option<RemoteWriteTenant<'m>>,
-    name: String,
-}
-
-/// The settings that select a tenant in a remote write database.
-#[derive(Clone, PartialEq, Eq, Hash)]
-struct RemoteWriteTenant<'m> {
-    url_path: &'m str,
-    headers: BTreeSet<&'m (String, String)>,
-}
-
 /// Traces results to the series that they are stored in.
 struct ResultTracer<'m> {
     mesh: &'m Mesh,
     routes: RouteTracer<'m>,
-    consumer_databases: HashMap<&'m str, &'m DatabaseUpstream>,
 }
 
 /// The writers of each series that was tried.
@@ -74,7 +57,7 @@ pub(super) fn collision_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
             .or_insert_with(|| SampleInput::list_for_pattern(pattern));
     }
 
-    let tracer = ResultTracer::new(mesh);
+    let tracer = ResultTracer { mesh, routes: RouteTracer::new(mesh) };
     let mut sources = Vec::new();
     for (agent, aggregate) in &aggregates {
         for output_index in 0..aggregate.outputs.len() {
@@ -140,15 +123,6 @@ impl SeriesWriter<'_> {
 }
 
 impl<'m> ResultTracer<'m> {
-    fn new(mesh: &'m Mesh) -> Self {
-        let consumer_databases = mesh
-            .consumers
-            .iter()
-            .map(|consumer| (&*consumer.name, &consumer.database))
-            .collect();
-        Self { mesh, routes: RouteTracer::new(mesh), consumer_databases }
-    }
-
     /// Returns the distinct shapes of the names that `writer` stores for `inputs`.
     fn find_shapes(
         &self,
@@ -223,36 +197,8 @@ impl<'m> ResultTracer<'m> {
         let queue = writer.aggregate.queue.as_ref().unwrap_or(&self.mesh.queue);
         let route = self.routes.trace_result(&writer.agent.name, queue, &result_name);
 
-        let mut series = Vec::new();
-        for (destination, name) in route.stored_names {
-            let last_hop = route.hops.iter().find(|hop| hop.to.contains(&destination));
-            let tenant = last_hop.and_then(|hop| self.find_tenant(hop));
-            series.push(StoredSeries { destination, tenant, name: with_sorted_tags(&name) });
-        }
-        series
+        self.routes.stored_series(route)
     }
-
-    fn find_tenant(&self, hop: &RouteHop<'m>) -> Option<RemoteWriteTenant<'m>> {
-        let database = match (hop.kind, &hop.from) {
-            (HopKind::Link(link), _) => link.upstream.database()?,
-            (_, MetricRouteWaypoint::Consumer(name)) => *self.consumer_databases.get(name)?,
-            _ => return None,
-        };
-        let DatabaseUpstream::Prometheus(prometheus) = database else {
-            return None;
-        };
-        Some(RemoteWriteTenant {
-            url_path: &prometheus.url.path,
-            headers: prometheus.headers.iter().collect(),
-        })
-    }
-}
-
-/// Normalizes a name, because databases ignore the order of tags.
-fn with_sorted_tags(name: &str) -> String {
-    let mut parts: Vec<_> = name.split(';').collect();
-    parts[1..].sort_unstable();
-    parts.join(";")
 }
 
 /// Returns one warning for each group of agents that are connected by collisions.

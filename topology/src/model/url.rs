@@ -67,6 +67,16 @@ impl HttpUrl {
         text
     }
 
+    /// Whether the query can select what an exporter reports on. Secrets and the output format cannot.
+    pub(crate) fn has_selecting_query(&self) -> bool {
+        let path = self.redacted_path();
+        let (_, query) = path.split_once('?').unwrap_or_default();
+        query.split(['&', ';']).any(|parameter| {
+            let (name, value) = parameter.split_once('=').unwrap_or(("", parameter));
+            SELECTOR_PARAMETERS.contains(&name) || (name != "format" && !matches!(value, "" | REDACTED))
+        })
+    }
+
     /// Removes the secrets of this URL from `text`, such as an error response that repeats the request.
     pub fn redact_in(&self, text: &str) -> String {
         let displayed = self.redacted_path();

@@ -257,7 +257,10 @@ fn has_same_series(old: &PollTarget, new: &PollTarget) -> bool {
         (PollTarget::Prometheus(old), PollTarget::Prometheus(new)) => {
             old.name == new.name && old.instance == new.instance && old.job == new.job
         }
-        _ => old == new,
+        (PollTarget::Munin { name, rate, .. }, PollTarget::Munin { name: new_name, rate: new_rate, .. }) => {
+            (name, rate) == (new_name, new_rate)
+        }
+        _ => false,
     }
 }
 

@@ -18,7 +18,7 @@ pub struct RouteTracer<'m> {
     /// By agent and login.
     users: HashMap<(&'m str, &'m str), &'m User>,
     by_stop: HashMap<MetricRouteWaypoint<'m>, OutgoingHops<'m>>,
-    graph: MeshGraph<'m>,
+    pub(super) graph: MeshGraph<'m>,
     /// By agent or consumer.
     rules: HashMap<&'m str, &'m [Rule]>,
 }

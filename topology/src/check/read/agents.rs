@@ -63,6 +63,7 @@ pub(crate) struct AgentConfigDraft<'c> {
     pub(crate) serve: ConfigCheckResult<Option<bool>>,
     /// The value of `forward`, if all its links could be parsed.
     pub(crate) forward_value: Option<ConfigValue<'c>>,
+    pub(crate) poll_value: Option<ConfigValue<'c>>,
 }
 
 impl<'c> AgentConfigDraft<'c> {
@@ -132,6 +133,7 @@ impl<'c> AgentConfigDraft<'c> {
             collects,
             users,
             serve,
+            poll_value: section.get("poll").cloned(),
             forward_value,
         })
     }

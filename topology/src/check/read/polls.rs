@@ -86,7 +86,8 @@ fn full_instance(url: &HttpUrl) -> String {
     }
 }
 
-/// Removes the path or the checksum from each `instance` label that is unique without it.
+/// Removes the path or the checksum from each `instance` label that is unique without it. A query that selects a target always
+/// stays, because another target must not continue its series.
 fn shorten_instances(polls: &mut [PollSettings]) {
     let candidates =
         |url: &HttpUrl| [url.endpoint.to_string(), format!("{}{}", url.endpoint, url.redacted_path())];
@@ -105,6 +106,7 @@ fn shorten_instances(polls: &mut [PollSettings]) {
     for exporter in &mut exporters {
         let shortest = candidates(&exporter.url)
             .into_iter()
+            .skip(usize::from(exporter.url.has_selecting_query()))
             .find(|candidate| uses[candidate] == 1);
         if let Some(shortest) = shortest.filter(|shortest| shortest.len() < exporter.instance.len()) {
             exporter.instance = shortest;
@@ -192,7 +194,8 @@ fn read_munin_targets<'c>(
 
     nodes.read_each("list the munin-nodes, such as [web1, web2]", |value| {
         let node = value.parse(addresses::parse_munin_address)?;
-        Ok((value.clone(), PollTarget::Munin { node, name: name.clone(), rate }))
+        let fallback_host = node.host.clone();
+        Ok((value.clone(), PollTarget::Munin { node, name: name.clone(), rate, fallback_host }))
     })
 }
 
@@ -261,6 +264,7 @@ fn expand_target_placeholders(template: &MetricNameTemplate, url: &HttpUrl, inst
 mod tests {
     use std::time::Duration;
 
+    use crate::model::PollTarget;
     use crate::tests::{assert_agent_errors, parse_agent};
 
     fn targets(poll: &str) -> Vec<String> {
@@ -290,6 +294,31 @@ mod tests {
 
         assert_ne!(targets[0], targets[1]);
         assert!(!targets.concat().contains("hunter"), "{targets:?}");
+    }
+
+    #[test]
+    fn a_probe_has_the_same_instance_with_any_neighbours() {
+        let first_instance = |urls: &str| match parse_agent(&format!("poll: {{ prometheus: [{urls}] }}"))
+            .poll
+            .remove(0)
+            .target
+        {
+            PollTarget::Prometheus(exporter) => exporter.instance,
+            PollTarget::Munin { .. } => panic!("not an exporter"),
+        };
+
+        for neighbours in ["", ", 'b:1/probe?target=mail'", ", 'b:1'"] {
+            assert_eq!(
+                first_instance(&format!("'b:1/probe?target=shop'{neighbours}")),
+                "b:1/probe?target=shop"
+            );
+        }
+        assert_eq!(first_instance("'b:1/m?db=a&token=hunter2'"), "b:1/m?db=a&token=REDACTED");
+        for url in
+            ["'b:1/actuator/prometheus'", "'b:1/m?token=hunter2'", "'b:1/v1/sys/metrics?format=prometheus'"]
+        {
+            assert_eq!(first_instance(url), "b:1");
+        }
     }
 
     #[test]

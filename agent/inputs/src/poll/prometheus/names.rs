@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn exporters_at_one_port_have_names_of_their_own() {
-        let one_url = "['w:9115/probe?a;b']";
+        let one_url = "['w:9115/probe']";
         let two_urls = "['w:9115/probe?a;b', 'w:9115/probe?c']";
 
         assert_eq!(series_name_for_address(one_url, "", "up 1"), "up;instance=w:9115");

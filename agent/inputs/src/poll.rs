@@ -4,9 +4,12 @@
 //! Values are timestamped with the poll's scheduled time. From the second poll on, these timestamps are exactly `every`
 //! apart, so carbon never gets two values for one minute and none for the next.
 //!
+//! A poll is committed in one transaction, so a broken response, a stop or a crash leaves no part of it.
+//!
 //! The first poll runs right after the start. An aggregate would count it in addition to the scheduled poll, so an agent
 //! with aggregates runs only scheduled polls, and keeps its [`progress`] across restarts.
 
+mod buffer;
 pub mod munin;
 pub mod progress;
 pub mod prometheus;
@@ -14,7 +17,6 @@ pub mod prometheus;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
@@ -22,15 +24,16 @@ use access::clients::client_errors::ClientErrorTracker;
 use forwarder::{Clock, WallTime};
 use line::{LineSenderIdentity, ValidatedLines};
 use metrics::NodeMetrics;
-use pipeline::ingest::{CommitWaiter, DEFAULT_QUEUE, Intake};
+use pipeline::ingest::{DEFAULT_QUEUE, Intake};
 use spool::CommitError;
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use self::buffer::PolledLines;
 use self::progress::{PollProgressFile, next_aggregated_interval};
 
-/// The size of the chunks passed to the intake.
-const INGEST_CHUNK_BYTES: usize = 64 * 1024;
 /// The memory budget that all polls share for buffered response data.
 pub const MEMORY_BUDGET_BYTES: usize = 128 * 1024 * 1024;
 /// At startup, the first polls are staggered by this interval.
@@ -42,6 +45,7 @@ const STARTUP_STAGGER_INTERVAL: Duration = Duration::from_millis(100);
 enum PollMemoryQuotaGroup {
     Exporters,
     LargeMuninNodes,
+    LargePages,
 }
 
 impl PollMemoryQuotaGroup {
@@ -61,12 +65,7 @@ pub trait Pollable: Send {
         context: &PollIngestContext,
     ) -> impl Future<Output = PollOutcome> + Send;
 
-    /// Encodes what it needs to continue after a restart without repeating or omitting a value.
-    fn save_state(&self) -> Vec<u8> {
-        Vec::new()
-    }
-
-    /// Restores the result of [`Self::save_state`], which may be truncated.
+    /// Restores the state that it has passed along with its last commit, which may be truncated.
     fn restore_state(&mut self, _state: &[u8]) {}
 }
 
@@ -77,12 +76,11 @@ pub enum PollOutcome {
     Complete,
     /// Some metrics are missing for the given reason, typically a failing plugin. This does not warrant an alert.
     Partial(String),
-    /// The poll failed for the given reason. Some metrics may still have been stored.
+    /// The poll failed for the given reason.
     Failed(String),
 }
 
 /// Everything that a poll needs to pass its metrics to the intake.
-#[derive(Clone)]
 pub struct PollIngestContext {
     /// Receives the polled metrics.
     pub intake: Intake,
@@ -92,8 +90,10 @@ pub struct PollIngestContext {
     pub clock: Clock,
     /// See [`MEMORY_BUDGET_BYTES`].
     pub memory: ResourceBudget,
-    /// Whether the current poll has passed any lines to the intake.
-    pub has_ingested: Arc<AtomicBool>,
+    /// Remembers the schedule across restarts.
+    pub progress: PollProgressFile,
+    /// Held during a commit, so that a stop does not separate it from its progress.
+    pub commit_lock: Mutex<()>,
 }
 
 /// Polls one target.
@@ -105,48 +105,44 @@ pub struct TargetPoller<A> {
     /// The protocol client.
     pub client: A,
     /// Where the metrics go.
-    pub context: PollIngestContext,
+    pub context: Arc<PollIngestContext>,
     /// Receives the failures of polls.
     pub client_errors: Arc<ClientErrorTracker>,
     /// The node's Prometheus metrics.
     pub metrics: Arc<NodeMetrics>,
-    /// Remembers the schedule across restarts.
-    pub progress: PollProgressFile,
 }
 
 impl<A: Pollable + Sync> TargetPoller<A> {
     /// Polls until `stop`. `index` is the target's position in the staggered startup order.
     pub async fn run(mut self, index: u32, stop: CancellationToken) {
+        let context = Arc::clone(&self.context);
         let mut last_due_ms = None;
-        if self.context.intake.has_aggregates() {
-            last_due_ms = self.progress.read_time().await.map(|time| time.0);
-            self.client.restore_state(&self.progress.read_state().await);
+        if context.intake.has_aggregates() {
+            last_due_ms = context.progress.read_time().await.map(|time| time.0);
+            self.client.restore_state(&context.progress.read_state().await);
         }
-        stop.run_until_cancelled(self.poll_forever(index, &mut last_due_ms))
-            .await;
 
-        // The lines of an interrupted poll are still committed, so it must not be repeated.
-        if let Some(due_ms) = last_due_ms
-            && self.context.intake.has_aggregates()
-            && self.context.has_ingested.load(Ordering::Relaxed)
-        {
-            self.progress.write_time(WallTime(due_ms)).await;
+        let wait_for_stop = async {
+            stop.cancelled().await;
+            context.commit_lock.lock().await
+        };
+        tokio::select! {
+            _ = wait_for_stop => {}
+            () = self.poll_forever(index, last_due_ms) => {}
         }
 
         self.metrics.remove_poll_series(&self.target);
         self.client_errors.clear_poll_failures(&self.target);
     }
 
-    /// Keeps `last_due_ms` at the scheduled time of the latest poll that has started.
-    async fn poll_forever(&mut self, index: u32, last_due_ms: &mut Option<i64>) {
+    async fn poll_forever(&mut self, index: u32, mut last_due_ms: Option<i64>) {
         // After a reload, the initial delay must not skip a scheduled poll.
         let (_, regular_delay) = self.next_poll_time_and_delay();
         sleep(first_poll_delay(index, self.interval).min(regular_delay)).await;
 
         loop {
-            let due_ms = self.wait_until_due(*last_due_ms).await;
-            *last_due_ms = Some(due_ms);
-            self.context.has_ingested.store(false, Ordering::Relaxed);
+            let due_ms = self.wait_until_due(last_due_ms).await;
+            last_due_ms = Some(due_ms);
 
             // Skip the poll while the spool is full, because its metrics could not be stored.
             let outcome = if self.context.intake.full_queues().is_queue_full(DEFAULT_QUEUE) {
@@ -154,9 +150,6 @@ impl<A: Pollable + Sync> TargetPoller<A> {
             } else {
                 self.client.poll_metrics(due_ms / 1000, &self.context).await
             };
-            if self.context.intake.has_aggregates() {
-                self.progress.write(WallTime(due_ms), self.client.save_state()).await;
-            }
             self.report_outcome(&outcome);
         }
     }
@@ -239,38 +232,35 @@ fn to_interval_ms(interval: Duration) -> i64 {
 }
 
 impl PollIngestContext {
-    /// Passes `lines` to the intake and clears the buffer.
-    async fn ingest_lines(&self, lines: &mut String) -> CommitWaiter {
-        self.validate_and_ingest(lines, ValidatedLines::default()).await
-    }
-
-    /// Like [`Self::ingest_lines`], for metrics about the poll itself, which are exempt from the series limit.
-    async fn ingest_generated_lines(&self, lines: &mut String) -> CommitWaiter {
-        let mut validated_lines = ValidatedLines::default();
-        validated_lines.is_generated = true;
-        self.validate_and_ingest(lines, validated_lines).await
-    }
-
-    async fn validate_and_ingest(
+    /// Commits the `lines` of the poll at `due_seconds` in one transaction. `encode_state` returns what the poller needs to
+    /// continue after a restart.
+    async fn commit(
         &self,
-        lines: &mut String,
-        mut validated_lines: ValidatedLines,
-    ) -> CommitWaiter {
-        self.has_ingested.store(true, Ordering::Relaxed);
-        line::validate_lines(lines.as_bytes(), self.clock.now_seconds(), &mut validated_lines);
-        let pending = self
-            .intake
-            .accept_with_backpressure(&self.sender, DEFAULT_QUEUE, &mut validated_lines)
-            .await;
+        due_seconds: i64,
+        lines: PolledLines,
+        encode_state: impl FnOnce() -> Vec<u8>,
+    ) -> Result<(), CommitError> {
+        self.intake.wait_for_capacity(DEFAULT_QUEUE).await;
+        let _commit_guard = self.commit_lock.lock().await;
 
-        // Clear only after the await, so that a timeout does not lose the lines.
-        lines.clear();
-        pending
-    }
+        let mut transaction = self.intake.begin_transaction(&self.sender).await;
+        for (text, is_generated) in lines.into_chunks() {
+            let mut validated_lines = ValidatedLines::default();
+            validated_lines.is_generated = is_generated;
+            line::validate_lines(&text, self.clock.now_seconds(), &mut validated_lines);
+            transaction.add_lines(DEFAULT_QUEUE, &mut validated_lines)?;
+            yield_now().await;
+        }
 
-    /// Like [`Self::ingest_lines`], but requests an early commit and waits for it, because more lines are pending.
-    async fn ingest_and_commit(&self, lines: &mut String) -> Result<(), CommitError> {
-        self.ingest_lines(lines).await.expedite_and_wait().await
+        if !self.intake.has_aggregates() {
+            return transaction.commit_unhurried().await.wait_for_result().await;
+        }
+
+        let due_at = WallTime(due_seconds * 1000);
+        self.progress.write_time(due_at).await;
+        transaction.commit_unhurried().await.expedite_and_wait().await?;
+        self.progress.write_state(due_at, encode_state()).await;
+        Ok(())
     }
 }
 

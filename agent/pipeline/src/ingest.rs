@@ -30,7 +30,9 @@ pub use self::bucket_writer::BucketWriter;
 pub use self::cardinality::{CardinalityTallyView, CardinalityView};
 pub use self::collisions::RuleCollisionView;
 pub use self::database_rejections::NoopRejectionObserver;
-pub use self::intake::{CommitWaiter, DEFAULT_QUEUE, Intake, IntakeRejections, RoutingLockGuard};
+pub use self::intake::{
+    CommitWaiter, DEFAULT_QUEUE, Intake, IntakeRejections, IntakeTransaction, RoutingLockGuard,
+};
 pub use self::requests::{RemoteWriteRequestStats, RemoteWriteSeriesRouter};
 pub use self::route::{LineRouter, RoutedLines};
 pub use self::rules::{MAX_RULES_SHOWN, NodeMetricRules, RuleMatchCountView, most_matched_rules};

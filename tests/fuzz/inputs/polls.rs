@@ -52,6 +52,7 @@ pub fn run(mode: u8, input: &[u8]) {
             let settings = MuninSettings {
                 name_template: name.clone(),
                 converts_to_rates: true,
+                fallback_host: String::new(),
                 timeout: Duration::MAX,
             };
             assert_memory_within(limit, || poll_munin(&settings, &String::from_utf8_lossy(input)));

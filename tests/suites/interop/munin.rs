@@ -46,3 +46,38 @@ fn a_node_that_wants_tls_is_named_so() {
         ok_if(agent.problems_text().contains("it requires TLS"), agent.problems_text())
     });
 }
+
+/// The first plugin has delivered its values when the last one blocks.
+#[test]
+fn an_interrupted_poll_leaves_nothing() {
+    let scratch = ScratchDir::new("interrupted");
+    let [hold, reached] = ["hold", "reached"].map(|name| scratch.path().join(name));
+    let many_values = "seq 6000 | sed 's/.*/a_field_with_a_rather_long_name_&.value 1/'".to_owned();
+    let blocking = format!(
+        "[ \"$1\" = config ] && exit; touch {reached}; while [ -e {hold} ]; do sleep 0.1; done; echo a.value 1",
+        hold = hold.display(),
+        reached = reached.display()
+    );
+    let plugins = [("a_many".to_owned(), many_values), ("z_last".to_owned(), blocking)];
+    let node = MuninNodeServer::start_with("web1", &plugins, "timeout 600\n");
+
+    fs::write(&hold, "").unwrap();
+    let mut agent =
+        AllInputsAgent::start(scratch, &[&format!("poll: {{ munin: '{}', every: 1h }}", node.address())]);
+    for is_killed in [false, true] {
+        poll_until(WAIT_TIMEOUT, "the last plugin", || fs::remove_file(&reached));
+        if is_killed {
+            agent.process.kill();
+        } else {
+            assert!(agent.process.terminate(WAIT_TIMEOUT).success());
+        }
+        assert!(!agent.stored_lines().contains("servers."));
+
+        agent.process.restart();
+        agent.process.wait_until_ready();
+    }
+
+    fs::remove_file(&hold).unwrap();
+    poll_until(WAIT_TIMEOUT, "a poll", || ok_if(agent.stored_lines().contains("servers."), "no lines"));
+    assert_eq!(agent.stored_lines().matches("servers.").count() % 6001, 0);
+}

@@ -112,11 +112,6 @@ fn a_polled_target_counts_once_per_interval_through_restarts() {
         poll_until(TEST_TIMEOUT, "the next poll", || {
             ok_if(open_points(&edge) >= poll_count, "too few points")
         });
-
-        // The gauge appears once the poll is recorded as done. A crash before that repeats the poll.
-        poll_until(TEST_TIMEOUT, "the end of the poll", || {
-            edge.metrics().sum("packetboat_poll_up").ok_or("no gauge")
-        });
         edge.kill();
         edge.restart();
         edge.wait_until_ready();

@@ -13,7 +13,6 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use forwarder::RoundedDuration;
-use pipeline::ingest::DEFAULT_QUEUE;
 use spool::CommitError;
 use tokio::time::{Instant, timeout, timeout_at};
 use topology::model::{Endpoint, MetricNameTemplate};
@@ -24,7 +23,7 @@ pub(crate) use self::connection::MuninQueryError;
 use self::parser::{LatestMuninReadings, MuninLimitError, MuninParser, entry_memory_bytes};
 pub use self::positions::MuninHistoryPositions;
 use self::rates::{MuninPluginSchedule, MuninUpdateRateParser};
-use crate::poll::{INGEST_CHUNK_BYTES, PollIngestContext, PollOutcome, Pollable};
+use crate::poll::{PollIngestContext, PollOutcome, Pollable};
 
 /// How much history is fetched on first contact.
 const INITIAL_HISTORY_SECONDS: i64 = 24 * 3600;
@@ -33,6 +32,9 @@ const FETCH_OVERLAP_SECONDS: i64 = 15 * 60;
 /// The timeout for a history fetch while values keep arriving. One response may cover a whole day, and an interrupted
 /// response must be fetched again from the start.
 const HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// A history is committed in chunks of about this size.
+const HISTORY_CHUNK_BYTES: usize = 256 * 1024;
 
 /// The errors that a munin-node sends instead of a plugin's output.
 const PLUGIN_ERROR_LINES: [&str; 3] = ["# Timed out", "# Bad exit", "# Unknown service"];
@@ -71,6 +73,8 @@ pub struct MuninSettings {
     pub name_template: MetricNameTemplate,
     /// Whether counters become rates per second.
     pub converts_to_rates: bool,
+    /// The host in the metric names if the node calls itself `localhost`.
+    pub fallback_host: String,
     /// The timeout for all plugins together. In a history fetch, the timeout for the next value.
     pub timeout: Duration,
 }
@@ -88,8 +92,6 @@ enum MuninPollError {
     PluginTimeout(String, RoundedDuration),
     #[error("the history fetch did not finish within {}", RoundedDuration(HISTORY_FETCH_TIMEOUT))]
     HistoryTimeout,
-    #[error("the spool became full during the poll")]
-    SpoolFull,
     #[error("the history fetch returned no value for {0}")]
     HistoryStalled(RoundedDuration),
     #[error(
@@ -103,11 +105,6 @@ enum MuninPollError {
 impl Pollable for MuninNode {
     async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
         let result = self.fetch_and_ingest_values(due_seconds, context).await;
-        if matches!(result, Err(MuninPollError::NotCommitted(_))) {
-            // Reset deduplication, so that these values are accepted when they are fetched again.
-            self.latest_readings = LatestMuninReadings::default();
-            self.plugins.schedule = MuninPluginSchedule::default();
-        }
         self.latest_readings.remove_expired(due_seconds);
 
         match result {
@@ -119,10 +116,6 @@ impl Pollable for MuninNode {
             }
             Err(error) => PollOutcome::Failed(error.to_string()),
         }
-    }
-
-    fn save_state(&self) -> Vec<u8> {
-        self.latest_readings.encode()
     }
 
     fn restore_state(&mut self, state: &[u8]) {
@@ -166,7 +159,7 @@ impl MuninNode {
             }
         };
 
-        let host = metric_host_name(&connection.host, &self.address).to_owned();
+        let host = self.settings.metric_host_name(&connection.host).to_owned();
         if let Err(owner) = self
             .claimed_names
             .claim(&self.settings.name_template, &host, &address)
@@ -174,9 +167,10 @@ impl MuninNode {
             return Err(MuninPollError::DuplicateHostName { host, other: owner });
         }
 
+        let earlier_state = (self.latest_readings.clone(), self.plugins.schedule.clone());
         let mut parser =
             MuninParser::new(&self.settings, &mut self.latest_readings, due_seconds, &context.memory);
-        let result = if connection.has_history {
+        let mut result = if connection.has_history {
             parser.begin_plugin(&host, "");
             let fetch = fetch_and_ingest_history(
                 &mut connection,
@@ -190,24 +184,30 @@ impl MuninNode {
                 .await
                 .unwrap_or(Err(MuninPollError::HistoryTimeout))
         } else {
-            let query =
-                self.plugins
-                    .query_all(&mut connection, &mut parser, &self.address, due_seconds, context);
+            let query = self
+                .plugins
+                .query_all(&mut connection, &mut parser, &self.settings, due_seconds);
             match timeout_at(deadline, query).await {
                 Ok(result) => result,
-                Err(_) if context.intake.full_queues().is_queue_full(DEFAULT_QUEUE) => {
-                    Err(MuninPollError::SpoolFull)
-                }
                 Err(_) => Err(self.plugins.blame_timeout_on_plugin(time_limit)),
             }
         };
 
-        // Store the values even after an error, because the next poll would skip them as duplicates.
-        context
-            .ingest_lines(parser.lines_mut())
-            .await
-            .wait_for_result()
-            .await?;
+        // A faulty plugin must not silence the others for good, and the next fetch of a history supplies its rest.
+        let mut is_stored = match result {
+            Ok(()) | Err(MuninPollError::PluginFailed(..) | MuninPollError::PluginTimeout(..)) => true,
+            Err(MuninPollError::NotCommitted(_)) => false,
+            Err(_) => connection.has_history,
+        };
+        if is_stored && let Err(error) = commit_finished_lines(&mut parser, context).await {
+            is_stored = false;
+            result = Err(error.into());
+        }
+
+        // Otherwise the next poll would skip these values as duplicates.
+        if !is_stored {
+            (self.latest_readings, self.plugins.schedule) = earlier_state;
+        }
         result
     }
 
@@ -219,12 +219,14 @@ impl MuninNode {
     }
 }
 
-/// Returns the host name to use in metric names. Falls back to the address if the node reports `localhost`.
-fn metric_host_name<'a>(host: &'a str, address: &'a Endpoint) -> &'a str {
-    if host.starts_with("localhost") {
-        &address.host
-    } else {
-        host
+impl MuninSettings {
+    /// The host in the metric names of a node that reports `host`.
+    fn metric_host_name<'a>(&'a self, host: &'a str) -> &'a str {
+        if host.starts_with("localhost") {
+            &self.fallback_host
+        } else {
+            host
+        }
     }
 }
 
@@ -235,9 +237,8 @@ impl MuninPluginPollState {
         &mut self,
         connection: &mut MuninConnection,
         parser: &mut MuninParser<'_>,
-        address: &Endpoint,
+        settings: &MuninSettings,
         due_seconds: i64,
-        context: &PollIngestContext,
     ) -> Result<(), MuninPollError> {
         self.current_plugin.clear();
         self.schedule.forget_expired_runs(due_seconds);
@@ -245,7 +246,7 @@ impl MuninPluginPollState {
         let mut plugins = Vec::new();
         for host in connection.query_hosts().await? {
             let plugin_list = connection.query(&format!("list {host}")).await?;
-            let host = metric_host_name(&host, address);
+            let host = settings.metric_host_name(&host);
             for plugin in plugin_list
                 .split_whitespace()
                 .filter(|plugin| !self.schedule.has_run_recently(host, plugin))
@@ -260,7 +261,7 @@ impl MuninPluginPollState {
         for (host, plugin) in plugins {
             plugin.clone_into(&mut self.current_plugin);
             parser.begin_plugin(&host, &plugin);
-            match query_values_and_update_rate(&plugin, connection, parser, context).await {
+            match query_values_and_update_rate(&plugin, connection, parser).await {
                 Ok(0) => {}
                 Ok(rate_seconds) => self.schedule.record_run(&host, &plugin, due_seconds, rate_seconds),
                 // A failing plugin must not keep the others from running.
@@ -288,7 +289,6 @@ async fn query_values_and_update_rate(
     plugin: &str,
     connection: &mut MuninConnection,
     parser: &mut MuninParser<'_>,
-    context: &PollIngestContext,
 ) -> Result<i64, MuninPollError> {
     let mut rate_parser = MuninUpdateRateParser::default();
     for command in ["config", "fetch"] {
@@ -302,7 +302,7 @@ async fn query_values_and_update_rate(
             if command == "config" {
                 rate_parser.parse_line(&line);
             }
-            parse_and_ingest_munin_line(&line, parser, context).await?;
+            parser.parse_line(&line)?;
         }
 
         // Without the plugin's configuration, its values would get incorrect names.
@@ -318,16 +318,21 @@ async fn query_values_and_update_rate(
     Ok(rate_parser.interval_seconds())
 }
 
-/// Processes one response line, and commits the finished metrics once they fill a chunk.
-async fn parse_and_ingest_munin_line(
-    line: &str,
+/// Commits the finished lines in one transaction.
+async fn commit_finished_lines(
     parser: &mut MuninParser<'_>,
     context: &PollIngestContext,
-) -> Result<(), MuninPollError> {
-    parser.parse_line(line)?;
-    if parser.lines_mut().len() >= INGEST_CHUNK_BYTES {
-        context.ingest_and_commit(parser.lines_mut()).await?;
+) -> Result<(), CommitError> {
+    if parser.lines_mut().is_empty() {
+        return Ok(());
     }
+
+    // The parser keeps the lines until the end, so that a timeout does not lose them.
+    let lines = parser.lines_mut().clone().into();
+    context
+        .commit(parser.due_seconds(), lines, || parser.encode_readings())
+        .await?;
+    parser.lines_mut().clear();
     Ok(())
 }
 
@@ -357,7 +362,7 @@ async fn fetch_and_ingest_history(
             .await?;
         read_history_response(connection, parser, time_limit, context).await?;
         parser.finish_graph()?;
-        context.ingest_and_commit(parser.lines_mut()).await?;
+        commit_finished_lines(parser, context).await?;
 
         position = match parser.take_latest_timestamp_range() {
             Some((earliest, latest)) => {
@@ -388,7 +393,10 @@ async fn read_history_response(
 
         // The line after a graph's values may block on the spool, so it also resets the deadline.
         let had_values = parser.current_graph_has_values();
-        parse_and_ingest_munin_line(&line, parser, context).await?;
+        parser.parse_line(&line)?;
+        if parser.lines_mut().len() >= HISTORY_CHUNK_BYTES {
+            commit_finished_lines(parser, context).await?;
+        }
         if had_values != parser.current_graph_has_values() || line.contains(".value") {
             deadline = Instant::now() + time_limit;
         }

@@ -1,14 +1,19 @@
 //! Lets each target contribute to an aggregate once per interval, through restarts and reloads.
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
+use files::durable_file::fsync;
 use files::state_file;
 use forwarder::WallTime;
 use sha2::{Digest as _, Sha256};
 
 /// One target's file. Its modification time is the scheduled time of the latest poll, and it contains the poller's state.
 ///
-/// It is written after the commit and not synced, so a stale file can repeat a poll, but never hides a value.
+/// The time is synced before the commit, so that no crash lets a poll count twice. The state follows the commit, so that it
+/// never hides a value that was not stored.
 pub struct PollProgressFile(PathBuf);
 
 impl PollProgressFile {
@@ -27,17 +32,30 @@ impl PollProgressFile {
         state_file::read(&self.0).await.unwrap_or_default()
     }
 
-    pub(super) async fn write(&self, due_at: WallTime, state: Vec<u8>) {
-        if let Err(error) =
-            state_file::run_on_blocking_thread(&self.0, move |path| std::fs::write(path, state)).await
-        {
-            tracing::debug!(file = %self.0.display(), %error, "cannot save the state of a poll");
-        }
-        self.write_time(due_at).await;
+    pub(super) async fn write_time(&self, due_at: WallTime) {
+        self.update(due_at, None).await;
     }
 
-    pub(super) async fn write_time(&self, due_at: WallTime) {
-        state_file::write_time(&self.0, due_at).await;
+    pub(super) async fn write_state(&self, due_at: WallTime, state: Vec<u8>) {
+        if !state.is_empty() {
+            self.update(due_at, Some(state)).await;
+        }
+    }
+
+    async fn update(&self, due_at: WallTime, state: Option<Vec<u8>>) {
+        let write = move |path| {
+            let mut file = File::options().create(true).write(true).truncate(false).open(path)?;
+            if let Some(state) = state {
+                file.write_all(&state)?;
+                file.set_len(state.len() as u64)?;
+            }
+            file.set_modified(UNIX_EPOCH + due_at.since(WallTime::EPOCH))?;
+            fsync(&file)
+        };
+
+        if let Err(error) = state_file::run_on_blocking_thread(&self.0, write).await {
+            tracing::debug!(file = %self.0.display(), %error, "cannot save the progress of a poll");
+        }
     }
 }
 

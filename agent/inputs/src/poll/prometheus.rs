@@ -1,5 +1,4 @@
-//! Scrapes a Prometheus exporter. The response is streamed into the spool, and only a hash of each name stays in
-//! memory.
+//! Scrapes a Prometheus exporter. As in Prometheus, nothing is stored of a page that breaks off.
 //!
 //! Like Prometheus, the agent adds the metrics `up`, `scrape_duration_seconds` and `scrape_samples_scraped`. If `job`
 //! is set, it also keeps the names, and writes a staleness marker for each series that disappears.
@@ -18,7 +17,6 @@ use axum::http::uri::InvalidUri;
 use forwarder::connect::passcode::{self, PasscodeFileError};
 use forwarder::http::{HttpGetError, StreamingHttpResponse};
 use forwarder::tls::LazyTlsCredentials;
-use pipeline::ingest::CommitWaiter;
 use spool::CommitError;
 use tokio::time::Instant;
 use topology::model::ExporterScrapeSettings;
@@ -26,13 +24,14 @@ use topology::text::pluralize;
 
 use self::parser::{ScrapeParseError, ScrapeParser, ScrapedSeriesNames};
 use self::text::ScrapedLabels;
-use crate::poll::{INGEST_CHUNK_BYTES, MEMORY_BUDGET_BYTES, PollIngestContext, PollOutcome, Pollable};
+use crate::poll::buffer::{PageMemoryError, PolledLines};
+use crate::poll::{MEMORY_BUDGET_BYTES, PollIngestContext, PollOutcome, Pollable};
 
 /// The default scrape timeout of Prometheus.
 const TRIAL_SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 const TRIAL_SCRAPE_MEMORY_BYTES: usize = MEMORY_BUDGET_BYTES / 16;
 /// A response is parsed in small steps, because the generated names may be much longer than the scraped lines.
-const PARSE_STEP_BYTES: usize = INGEST_CHUNK_BYTES / 16;
+const PARSE_STEP_BYTES: usize = 4 * 1024;
 
 /// Scrapes one exporter.
 pub struct ExporterScraper {
@@ -59,6 +58,8 @@ pub enum ScrapeError {
     Denied(StatusCode),
     #[error(transparent)]
     Parse(#[from] ScrapeParseError),
+    #[error(transparent)]
+    Memory(#[from] PageMemoryError),
     #[error("its metrics were not committed: {0}")]
     NotCommitted(#[from] CommitError),
 }
@@ -103,7 +104,7 @@ async fn send_scrape_request(
 
     let uri = exporter.url.expose_secrets().parse()?;
     let tls = LazyTlsCredentials::new(exporter.tls.clone());
-    let mut result = StreamingHttpResponse::get(&uri, &headers, timeout, &tls).await;
+    let mut result = StreamingHttpResponse::get_following_redirects(&uri, &headers, timeout, &tls).await;
     if let Err(HttpGetError::Status(_, text) | HttpGetError::Redirected(text)) = &mut result {
         *text = exporter.url.redact_in(text);
     }
@@ -120,34 +121,36 @@ async fn send_scrape_request(
 impl Pollable for ExporterScraper {
     async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
         let started_at = Instant::now();
-        let mut parser = ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
-        let mut pending = CommitWaiter::default();
-        let scrape_result = self.scrape(&mut parser, context, &mut pending).await;
+        let new_parser = || ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
+        let mut parser = new_parser();
+        let (mut lines, scrape_error) = match self.scrape(&mut parser, &context.memory).await {
+            Ok(lines) => (lines, None),
+            Err(error) => {
+                parser = new_parser();
+                (PolledLines::default(), Some(error))
+            }
+        };
 
-        let is_up = scrape_result.is_ok();
         let scrape_metrics = [
-            ("up", if is_up { 1.0 } else { 0.0 }),
+            ("up", if scrape_error.is_none() { 1.0 } else { 0.0 }),
             ("scrape_duration_seconds", started_at.elapsed().as_secs_f64()),
-            ("scrape_samples_scraped", if is_up { f64::from(parser.sample_count()) } else { 0.0 }),
+            ("scrape_samples_scraped", f64::from(parser.sample_count())),
         ];
-        let mut lines = String::new();
         for (metric, value) in scrape_metrics {
             let mut name = String::new();
             names::write_series_name(&self.exporter, metric, ScrapedLabels::default(), &mut name);
             // An exporter's own `up` takes precedence, as in Prometheus.
-            if !is_up || !parser.has_sample(&name) {
+            if !parser.has_sample(&name) {
                 // Writing into a String cannot fail.
-                _ = writeln!(lines, "{name} {value} {due_seconds}");
+                _ = writeln!(lines.generated_text, "{name} {value} {due_seconds}");
             }
         }
-        pending.merge(context.ingest_generated_lines(&mut lines).await);
 
         let skipped_lines = parser.describe_skipped_lines();
-        self.last_series = Some(parser.write_stale_markers(self.last_series.take(), &mut lines));
-        pending.merge(context.ingest_lines(&mut lines).await);
-        let commit_result = pending.wait_for_result().await;
+        self.last_series = Some(parser.write_stale_markers(self.last_series.take(), &mut lines.text));
+        let commit_result = context.commit(due_seconds, lines, Vec::new).await;
 
-        if let Err(error) = scrape_result {
+        if let Some(error) = scrape_error {
             return PollOutcome::Failed(error.to_string());
         }
         if let Err(error) = commit_result {
@@ -166,28 +169,26 @@ impl ExporterScraper {
         Self { exporter, timeout, last_series: None }
     }
 
-    /// Passes the scraped samples to `context`, and adds their commits to `pending`.
+    /// Returns the lines of the whole page.
     async fn scrape(
         &self,
         parser: &mut ScrapeParser<'_>,
-        context: &PollIngestContext,
-        pending: &mut CommitWaiter,
-    ) -> Result<(), ScrapeError> {
+        memory: &ResourceBudget,
+    ) -> Result<PolledLines, ScrapeError> {
         let mut response = send_scrape_request(&self.exporter, self.timeout).await?;
 
+        let mut lines = PolledLines::default();
         let mut yield_budget = TaskYieldBudget::default();
         while let Some(chunk) = response.next_chunk().await? {
             for part in chunk.chunks(PARSE_STEP_BYTES) {
                 parser.parse_chunk(part);
-                if parser.output_bytes() >= INGEST_CHUNK_BYTES {
-                    pending.merge(context.ingest_lines(parser.lines_or_format_error()?).await);
-                }
+                lines.compress_if_full(parser.lines_mut(), memory)?;
             }
             yield_budget.consume_and_maybe_yield(chunk.len()).await;
         }
 
         parser.finish_line();
-        pending.merge(context.ingest_lines(parser.lines_or_format_error()?).await);
-        Ok(())
+        lines.text = std::mem::take(parser.lines_or_format_error()?);
+        Ok(lines)
     }
 }

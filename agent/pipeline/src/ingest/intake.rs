@@ -7,6 +7,7 @@
 //! | [`Intake::accept_without_backpressure`] | a producer's lines, even if the queue is full | in shared batches |
 //! | `Intake::accept_in_commit_chain` | lines that must stay in order | in shared batches, unless an earlier commit has failed |
 //! | [`Intake::accept_transaction`] | a STOMP transaction | atomically |
+//! | [`Intake::begin_transaction`] | a poll | atomically, with the next group commit |
 //! | `Intake::accept_remote_write` | a remote write request | atomically |
 //! | [`Intake::accept_peer_batch`] | another node's batch | atomically, with deduplication |
 //! | `Intake::accept_results` | the results of aggregates | atomically with the deletion of their points |
@@ -23,6 +24,7 @@ mod aggregates;
 mod commit_waiter;
 mod rejections;
 mod sealing;
+mod transaction;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +60,7 @@ use crate::ingest::taps::TapRegistry;
 use crate::ingest::transit::{PeerBatchRouter, PeerRejectedLineLog};
 
 pub use self::commit_waiter::{CommitWaiter, IntakeRejections};
+pub use self::transaction::IntakeTransaction;
 pub use spool::DEFAULT_QUEUE;
 
 /// The link set whose batches carry dead letters and points for aggregates. They belong to no link, so any set would do.
@@ -368,58 +371,6 @@ impl Intake {
         if overwritten > 0 {
             self.0.client_errors.on_repeated_timestamps(client, overwritten);
         }
-    }
-
-    /// Commits all lines of a transaction and its `acks` atomically. `lines_by_queue` has one entry per queue in
-    /// `queues`. Like [`Intake::accept_without_backpressure`], does not wait for free space.
-    pub async fn accept_transaction(
-        &self,
-        from: &LineSenderIdentity,
-        queues: &[String],
-        lines_by_queue: &mut [ValidatedLines],
-        acks: SubscriberAcks,
-    ) -> CommitWaiter {
-        let _routing = self.0.routing_lock.read().await;
-        let IntakeRoutes { router, shared_batches, .. } = &*self.routes();
-
-        let mut request = SpoolWriteRequest::default();
-        let mut total_rejections = IntakeRejections::default();
-        for (queue, lines) in queues.iter().zip(lines_by_queue) {
-            if lines.is_empty() {
-                continue;
-            }
-            let queue_index = match self.queue_index(queue) {
-                Ok(index) => index,
-                Err(error) => return CommitWaiter::from_error(error),
-            };
-
-            let LineRoutingOutcome { groups, points, invalidated_count, rejections } =
-                self.filter_and_route(from, router, queue_index, lines);
-            total_rejections += rejections;
-
-            for group in groups {
-                // The transaction must not overtake earlier lines for the same links.
-                self.flush_open_batch(&shared_batches[group.link_set]).await;
-
-                let incoming = UnbatchedLines::new(&group, from.input);
-                request
-                    .own_batches
-                    .extend(incoming.seal_all(group.link_set, self.wall_time()));
-            }
-            if let Some(points) = Self::seal_collected_points(points) {
-                self.flush_open_batch(&shared_batches[UNROUTED_LINK_SET]).await;
-                request.own_batches.push(points);
-            }
-
-            if let Some(dead_letters) = self.count_and_seal_dead_letters(from, invalidated_count, lines) {
-                request.own_batches.push(dead_letters);
-            }
-            lines.clear();
-        }
-
-        let mut pending = self.append_with_acks(request, acks).await;
-        pending.rejections = total_rejections;
-        pending
     }
 
     /// Accepts a batch from `peer`, skipping duplicate parts. `lines` is the decoded content. The batch is committed

@@ -46,7 +46,7 @@ impl<'a> UnbatchedLines<'a> {
         while !self.lines.is_empty() {
             let mut batch = OpenBatch::default();
             batch.add_lines(&mut self, Instant::now(), accepted_at);
-            batches.push(batch.batch.seal(link_set));
+            batches.push(batch.seal(link_set));
         }
         batches
     }
@@ -123,6 +123,10 @@ impl OpenBatch {
         let expected_bytes = batch.raw.len() * 5 / 4;
         self.batch.raw.reserve_exact(expected_bytes.min(MAX_BATCH_RAW_BYTES));
         batch
+    }
+
+    pub(super) fn seal(self, link_set: usize) -> SealedBatch {
+        self.batch.seal(link_set)
     }
 
     /// Bytes and count of the leading lines that fit. Any line fits into an empty batch.

@@ -39,7 +39,7 @@ pub enum CommitTrigger {
     Request,
     /// A batch shared by all senders is needed now, usually because one of them is waiting.
     Urgent,
-    /// A shared batch is full. It got its first line at this time.
+    /// A shared batch is full, or a poll is complete. It got its first line at this time.
     Full(Instant),
     /// The flush interval has elapsed. The batches of other links and the pending acks share the commit.
     FlushInterval,

@@ -41,10 +41,11 @@ impl SharedPollerResources {
         let poll_timeout = poll.every / 10 * 9;
 
         match poll.target.clone() {
-            PollTarget::Munin { node, name, rate } => {
+            PollTarget::Munin { node, name, rate, fallback_host } => {
                 let settings = MuninSettings {
                     name_template: name,
                     converts_to_rates: rate,
+                    fallback_host,
                     timeout: poll_timeout,
                 };
                 let node =
@@ -80,15 +81,15 @@ impl SharedPollerResources {
             sender,
             clock,
             memory: self.memory_budget.clone(),
-            has_ingested: Arc::default(),
+            progress: PollProgressFile::new(&context.setup.spool.dir, &target),
+            commit_lock: Default::default(),
         };
 
         let poller = TargetPoller {
-            progress: PollProgressFile::new(&context.setup.spool.dir, &target),
             target,
             interval: poll.every,
             client,
-            context: poll_context,
+            context: Arc::new(poll_context),
             client_errors,
             metrics,
         };

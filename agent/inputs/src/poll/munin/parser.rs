@@ -32,7 +32,7 @@ const READING_EXPIRY_SECONDS: i64 = 25 * 3600;
 const COUNTER_32_RANGE: f64 = 4_294_967_296.0;
 
 /// The latest value of each of a node's metrics. Keyed by name hash, so that long names cost no extra memory.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct LatestMuninReadings {
     readings: HashMap<u64, MuninReading>,
     /// It has no random key, because the hashes are saved.
@@ -253,6 +253,16 @@ impl<'a> MuninParser<'a> {
     /// The finished lines.
     pub(crate) fn lines_mut(&mut self) -> &mut String {
         &mut self.lines
+    }
+
+    /// The scheduled time of the poll.
+    pub(super) fn due_seconds(&self) -> i64 {
+        self.now_seconds
+    }
+
+    /// Encodes the readings up to the finished lines.
+    pub(super) fn encode_readings(&self) -> Vec<u8> {
+        self.latest_readings.encode()
     }
 
     /// Returns the latest timestamps of the least and the most advanced graph with new values. Returns `None` if there

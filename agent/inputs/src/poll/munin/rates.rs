@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 /// The last runs of the plugins that have an `update_rate`, by host and plugin.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct MuninPluginSchedule(HashMap<(String, String), LastMuninPluginRun>);
 
 #[derive(Debug, Clone, Copy)]

@@ -185,9 +185,9 @@ impl<'a> ScrapeParser<'a> {
         self.series
     }
 
-    /// The size of the finished lines.
-    pub(super) fn output_bytes(&self) -> usize {
-        self.lines.len()
+    /// The finished lines.
+    pub(super) fn lines_mut(&mut self) -> &mut String {
+        &mut self.lines
     }
 
     /// Returns the finished lines. Fails if the response is in another format, such as HTML.

@@ -21,6 +21,7 @@ agents: { a: { poll: { munin: w } } }";
     MuninSettings {
         name_template: name,
         converts_to_rates: rate,
+        fallback_host: String::new(),
         timeout: Duration::MAX,
     }
 }

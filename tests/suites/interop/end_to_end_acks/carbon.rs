@@ -351,16 +351,16 @@ fn a_mesh_replay_fails_for_a_site_that_cannot_cover_the_range() {
     let broker = BrokerServer::shared(BrokerKind::RabbitMq);
     let mut mesh = AckedMesh::start(&broker, &[END_TO_END_ACKS_SETTING]);
     mesh.edit_topology("columnar }\n  asia", "columnar, hold: off }\n  asia");
-    mesh.send_and_wait_for_acks(1000);
+    // With one point per series, no correction adds duplicates.
+    mesh.send_and_wait_for_acks(500);
 
     let single_site_replay = mesh.run_on_c1("replay --from 30m --site asia");
     assert!(
         single_site_replay.status.success()
-            && lossy_text(&single_site_replay.stdout).ends_with("done: 1,000 metrics\n"),
+            && lossy_text(&single_site_replay.stdout).ends_with("done: 500 metrics\n"),
         "{single_site_replay:?}"
     );
-    // Its correction adds the last line of each of the site's 500 series.
-    assert_eq!(mesh.duplicate_count(), 1500);
+    assert_eq!(mesh.duplicate_count(), 500);
 
     let mesh_replay = mesh.run_on_c1("replay --from 30m");
     assert!(

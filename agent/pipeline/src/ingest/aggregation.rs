@@ -181,15 +181,14 @@ impl Aggregator {
         self.accepting_queues.insert(points.queue);
     }
 
-    /// Closes `bucket` if it is time to write its results. Returns whether it is closed.
-    pub(super) fn close_if_due(&mut self, bucket: Bucket, now: WallTime) -> bool {
+    /// Whether it is time to write the results of `bucket`.
+    pub(super) fn is_due(&self, bucket: Bucket, now: WallTime) -> bool {
         // The aggregates may be restored, so their bucket stays open unless the agent is being retired.
         let is_abandoned = self.is_draining && !self.matcher.settings().waits.contains_key(&bucket.interval);
         let wait_clock = &self.admission.wait_clock;
-        if is_abandoned || wait_clock.has_waited(bucket.end_time(), self.wait(bucket), now) {
-            self.close(bucket);
-        }
-        self.is_closed(bucket)
+        is_abandoned
+            || self.is_closed(bucket)
+            || wait_clock.has_waited(bucket.end_time(), self.wait(bucket), now)
     }
 
     fn wait(&self, bucket: Bucket) -> Duration {

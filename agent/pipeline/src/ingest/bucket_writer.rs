@@ -106,19 +106,26 @@ impl BucketWriter {
         let open_buckets = Vec::from_iter(buckets.open.keys().copied());
         aggregator.lock().tick(&open_buckets, full_queues, is_throttling, now);
 
-        let mut has_closed_buckets = false;
+        let mut due_buckets = Vec::new();
         for (bucket, fragments) in buckets.open {
-            if aggregator.lock().close_if_due(bucket, now) {
-                has_closed_buckets = true;
+            if aggregator.lock().is_due(bucket, now) {
+                due_buckets.push(bucket);
             } else if needs_compaction(&fragments, is_space_low) {
                 self.compact(bucket, fragments).await?;
             }
         }
 
-        if has_closed_buckets {
-            self.write_closed_buckets().await?;
+        if due_buckets.is_empty() {
+            return Ok(());
         }
-        Ok(())
+
+        // The pause keeps a bucket from closing in the middle of a poll, and flushes the points that were on time.
+        let pause = self.intake.pause_and_flush().await;
+        for bucket in due_buckets {
+            aggregator.lock().close(bucket);
+        }
+        drop(pause);
+        self.write_closed_buckets().await
     }
 
     /// The queues whose producers of inputs are waiting for space that does not depend on the open buckets.
@@ -162,8 +169,6 @@ impl BucketWriter {
 
     /// Writes the results of the closed buckets, oldest first. If the disk is full, the next step continues.
     async fn write_closed_buckets(&self) -> Result<(), SpoolReadError> {
-        // Points that were on time may still be waiting for their commit.
-        drop(self.intake.pause_and_flush().await);
         let StoredBuckets { open, mut tombstones } = self.list_buckets(ReadConsistency::Exact).await?;
         let is_closed = |bucket| self.intake.aggregator().lock().is_closed(bucket);
 

@@ -68,8 +68,11 @@ impl Fixture {
     /// Whether the minute that starts at `start` is closed at `now`.
     fn is_closed_at(&mut self, start: i64, now: i64) -> bool {
         self.run_until(now);
-        self.aggregator
-            .close_if_due(Bucket::containing(START + start, MINUTE), time(now))
+        let bucket = Bucket::containing(START + start, MINUTE);
+        if self.aggregator.is_due(bucket, time(now)) {
+            self.aggregator.close(bucket);
+        }
+        self.aggregator.is_closed(bucket)
     }
 
     fn send(&mut self, name_and_value: &str, timestamp: i64, now: i64) {
@@ -317,18 +320,14 @@ fn overlapping_and_edited_aggregates_give_one_result() {
 
     assert_eq!(fixture.take_results(), ["all.hits 7 0"]);
     let bucket = Bucket::containing(START, MINUTE);
-    assert!(!fixture.aggregator.close_if_due(bucket, time(119)));
-    assert!(fixture.aggregator.close_if_due(bucket, time(120)));
+    assert!(!fixture.aggregator.is_due(bucket, time(119)));
+    assert!(fixture.aggregator.is_due(bucket, time(120)));
 }
 
 #[test]
 fn neither_a_longer_wait_nor_a_clock_step_reopens_a_bucket() {
     let mut fixture = Fixture::new(SUM);
-    assert!(
-        fixture
-            .aggregator
-            .close_if_due(Bucket::containing(START, MINUTE), time(90))
-    );
+    assert!(fixture.is_closed_at(0, 90));
 
     fixture.aggregator.tick(&[], BTreeSet::new(), false, time(-3600));
     fixture.send("web.a.hits 1", 50, 50);

@@ -244,11 +244,12 @@ impl PollIngestContext {
         let _commit_guard = self.commit_lock.lock().await;
 
         let mut transaction = self.intake.begin_transaction(&self.sender).await;
-        for (text, is_generated) in lines.into_chunks() {
+        for (text, is_generated) in lines.chunks() {
             let mut validated_lines = ValidatedLines::default();
             validated_lines.is_generated = is_generated;
             line::validate_lines(&text, self.clock.now_seconds(), &mut validated_lines);
             transaction.add_lines(DEFAULT_QUEUE, &mut validated_lines)?;
+            transaction.check_size().await?;
             yield_now().await;
         }
 

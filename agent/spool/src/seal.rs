@@ -136,7 +136,7 @@ impl SealedBatch {
     }
 
     /// Approximate disk space used by the batch.
-    pub(super) fn stored_bytes(&self) -> u64 {
+    pub fn stored_bytes(&self) -> u64 {
         let fragment_bytes: usize = self.fragments.iter().map(|fragment| fragment.body.len()).sum();
         (self.body.len() + fragment_bytes) as u64
     }

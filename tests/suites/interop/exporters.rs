@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::time::Duration;
 
+use tests::deployment::Deployment;
 use tests::deployment::all_inputs::AllInputsAgent;
 use tests::packetboat::run_packetboat;
 use tests::ports::TestPort;
@@ -109,4 +110,39 @@ fn a_response_with_a_bom_and_latin1_is_read_and_the_line_is_named() {
     poll_until(WAIT_TIMEOUT, "the line", || {
         ok_if(agent.problems_text().contains("line 2 of the response is not UTF-8"), agent.problems_text())
     });
+}
+
+#[test]
+fn a_page_that_is_too_large_for_the_spool_is_refused_whole() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let deployment = Deployment::new("large-page", &["edge"]);
+    let entry = deployment.agent_entry("edge").spool_limits("max_size: 16MiB");
+    let poll = format!("poll: {{ prometheus: '{address}', every: 1h }}");
+    let topology = deployment.topology().custom_agent(&entry, &[&poll]).write();
+    let edge = deployment.start_agent("edge", &topology);
+
+    let mut random = fastrand::Rng::with_seed(1);
+    let page: String = (0..200_000)
+        .map(|_| format!("a{{id=\"{:x}\"}} 1\n", random.u128(..)))
+        .collect();
+    let (mut client, _) = listener.accept().unwrap();
+    BufReader::new(&client)
+        .lines()
+        .map(Result::unwrap)
+        .find(String::is_empty);
+    client
+        .write_all(format!("HTTP/1.0 200 OK\r\n\r\n{page}").as_bytes())
+        .unwrap();
+    drop(client);
+
+    poll_until(WAIT_TIMEOUT, "the refusal", || {
+        let problems = edge.status()["problems"].to_string();
+        ok_if(problems.contains("more than 2 MiB in the spool"), problems)
+    });
+    let dir = deployment.path("edge");
+    let stored = tests::packetboat::lossy_text(
+        &run_packetboat(&["spool", "export", "--dir", dir.to_str().unwrap()]).stdout,
+    );
+    assert!(stored.contains(&format!("up;instance={address} 0 ")) && !stored.contains(";id="));
 }

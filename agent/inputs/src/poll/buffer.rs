@@ -1,5 +1,7 @@
 //! Holds the lines of a poll until it is complete.
 
+use std::borrow::Cow;
+
 use access::clients::budget::{ResourceBudget, ResourceBudgetShare};
 
 use super::{MEMORY_BUDGET_BYTES, PollMemoryQuotaGroup};
@@ -53,14 +55,13 @@ impl PolledLines {
     }
 
     /// Returns the lines in chunks, each with whether the agent has generated it.
-    pub(super) fn into_chunks(self) -> impl Iterator<Item = (Vec<u8>, bool)> {
-        let Self { compressed_chunks, compressed_memory, text, generated_text } = self;
-        let earlier_chunks = compressed_chunks.into_iter().map(move |(chunk, bytes)| {
-            let _reserved_until_the_end = &compressed_memory;
+    pub(super) fn chunks(&self) -> impl Iterator<Item = (Cow<'_, [u8]>, bool)> {
+        let earlier_chunks = self.compressed_chunks.iter().map(|(chunk, bytes)| {
             // The chunk was compressed in memory, so this cannot fail.
-            (zstd::bulk::decompress(&chunk, bytes).unwrap_or_default(), false)
+            (zstd::bulk::decompress(chunk, *bytes).unwrap_or_default().into(), false)
         });
-        earlier_chunks.chain([(text.into_bytes(), false), (generated_text.into_bytes(), true)])
+        earlier_chunks
+            .chain([(self.text.as_bytes().into(), false), (self.generated_text.as_bytes().into(), true)])
     }
 }
 
@@ -92,7 +93,13 @@ mod tests {
         lines.text = text;
 
         assert!(expected.len() > 2 * CHUNK_BYTES, "the page is larger than the budget");
-        assert!(lines.into_chunks().flat_map(|(chunk, _)| chunk).eq(expected.bytes()));
+        assert!(
+            lines
+                .chunks()
+                .flat_map(|(chunk, _)| chunk.into_owned())
+                .eq(expected.bytes())
+        );
+        drop(lines);
         assert!(budget.empty_share(None).try_resize(CHUNK_BYTES), "the memory is released");
     }
 }

@@ -121,45 +121,19 @@ async fn send_scrape_request(
 impl Pollable for ExporterScraper {
     async fn poll_metrics(&mut self, due_seconds: i64, context: &PollIngestContext) -> PollOutcome {
         let started_at = Instant::now();
-        let new_parser = || ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
-        let mut parser = new_parser();
-        let (mut lines, scrape_error) = match self.scrape(&mut parser, &context.memory).await {
-            Ok(lines) => (lines, None),
-            Err(error) => {
-                parser = new_parser();
-                (PolledLines::default(), Some(error))
-            }
+        let error = match self.scrape_and_commit(due_seconds, started_at, context).await {
+            Ok(outcome) => return outcome,
+            Err(error) => error,
         };
 
-        let scrape_metrics = [
-            ("up", if scrape_error.is_none() { 1.0 } else { 0.0 }),
-            ("scrape_duration_seconds", started_at.elapsed().as_secs_f64()),
-            ("scrape_samples_scraped", f64::from(parser.sample_count())),
-        ];
-        for (metric, value) in scrape_metrics {
-            let mut name = String::new();
-            names::write_series_name(&self.exporter, metric, ScrapedLabels::default(), &mut name);
-            // An exporter's own `up` takes precedence, as in Prometheus.
-            if !parser.has_sample(&name) {
-                // Writing into a String cannot fail.
-                _ = writeln!(lines.generated_text, "{name} {value} {due_seconds}");
-            }
+        // A failed scrape is stored like an empty page, with `up` at 0.
+        let parser = ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
+        let mut lines = PolledLines::default();
+        self.add_scrape_metrics(&parser, false, started_at, &mut lines);
+        if context.commit(due_seconds, lines, Vec::new).await.is_ok() {
+            self.last_series = None;
         }
-
-        let skipped_lines = parser.describe_skipped_lines();
-        self.last_series = Some(parser.write_stale_markers(self.last_series.take(), &mut lines.text));
-        let commit_result = context.commit(due_seconds, lines, Vec::new).await;
-
-        if let Some(error) = scrape_error {
-            return PollOutcome::Failed(error.to_string());
-        }
-        if let Err(error) = commit_result {
-            return PollOutcome::Failed(ScrapeError::NotCommitted(error).to_string());
-        }
-        match skipped_lines {
-            Some(summary) => PollOutcome::Partial(summary),
-            None => PollOutcome::Complete,
-        }
+        PollOutcome::Failed(error.to_string())
     }
 }
 
@@ -169,8 +143,25 @@ impl ExporterScraper {
         Self { exporter, timeout, last_series: None }
     }
 
-    /// Returns the lines of the whole page.
-    async fn scrape(
+    async fn scrape_and_commit(
+        &mut self,
+        due_seconds: i64,
+        started_at: Instant,
+        context: &PollIngestContext,
+    ) -> Result<PollOutcome, ScrapeError> {
+        let mut parser = ScrapeParser::new(&self.exporter, due_seconds, &context.memory);
+        let mut lines = self.read_page(&mut parser, &context.memory).await?;
+        self.add_scrape_metrics(&parser, true, started_at, &mut lines);
+        context.commit(due_seconds, lines, Vec::new).await?;
+
+        let outcome = parser
+            .describe_skipped_lines()
+            .map_or(PollOutcome::Complete, PollOutcome::Partial);
+        self.last_series = Some(parser.into_series());
+        Ok(outcome)
+    }
+
+    async fn read_page(
         &self,
         parser: &mut ScrapeParser<'_>,
         memory: &ResourceBudget,
@@ -190,5 +181,33 @@ impl ExporterScraper {
         parser.finish_line();
         lines.text = std::mem::take(parser.lines_or_format_error()?);
         Ok(lines)
+    }
+
+    /// Adds the metrics about the scrape, and the staleness markers.
+    fn add_scrape_metrics(
+        &self,
+        parser: &ScrapeParser<'_>,
+        is_up: bool,
+        started_at: Instant,
+        lines: &mut PolledLines,
+    ) {
+        let scrape_metrics = [
+            ("up", if is_up { 1.0 } else { 0.0 }),
+            ("scrape_duration_seconds", started_at.elapsed().as_secs_f64()),
+            ("scrape_samples_scraped", f64::from(parser.sample_count())),
+        ];
+        for (metric, value) in scrape_metrics {
+            let mut name = String::new();
+            names::write_series_name(&self.exporter, metric, ScrapedLabels::default(), &mut name);
+            // An exporter's own `up` takes precedence, as in Prometheus.
+            if !parser.has_sample(&name) {
+                // Writing into a String cannot fail.
+                _ = writeln!(lines.generated_text, "{name} {value} {}", parser.due_seconds);
+            }
+        }
+
+        if let Some(last_series) = &self.last_series {
+            parser.write_stale_markers(last_series, &mut lines.text);
+        }
     }
 }

@@ -50,6 +50,9 @@ pub enum CommitError {
     /// A reload removed the queue while the lines were in flight.
     #[error("the agent no longer has the queue {0}")]
     NoQueue(String),
+    /// One transaction would take more than this many bytes.
+    #[error("they need more than {} MiB in the spool, which is the limit for one transaction (an eighth of `spool.max_size`, and at most 32 MiB)", .0 >> 20)]
+    TooLarge(u64),
     /// The spool failed.
     #[error("the spool failed: {0}")]
     Failed(String),

@@ -40,7 +40,7 @@ const STALE_MARKER_BITS: u64 = 0x7ff0_0000_0000_0002;
 pub(crate) struct ScrapeParser<'a> {
     exporter: &'a ExporterScrapeSettings,
     /// The default timestamp.
-    due_seconds: i64,
+    pub(super) due_seconds: i64,
     /// The partial line read so far.
     partial_line: Vec<u8>,
     /// How many lines were read.
@@ -166,15 +166,8 @@ impl<'a> ScrapeParser<'a> {
             .contains(&self.hasher.hash_one((name, self.due_seconds)))
     }
 
-    /// Appends a staleness marker for each series in `previous` that is missing from this scrape. Returns this scrape's
-    /// series.
-    pub(super) fn write_stale_markers(
-        self,
-        previous: Option<ScrapedSeriesNames>,
-        lines: &mut String,
-    ) -> ScrapedSeriesNames {
-        let Some(previous) = previous else { return self.series };
-
+    /// Appends a staleness marker for each series in `previous` that is missing from this scrape.
+    pub(super) fn write_stale_markers(&self, previous: &ScrapedSeriesNames, lines: &mut String) {
         for name in &previous.names {
             let is_present = self.has_sample(name) || self.series.names.contains(name);
             if !is_present {
@@ -182,6 +175,10 @@ impl<'a> ScrapeParser<'a> {
                 write_value_and_timestamp(f64::from_bits(STALE_MARKER_BITS), self.due_seconds * 1000, lines);
             }
         }
+    }
+
+    /// The series of this scrape.
+    pub(super) fn into_series(self) -> ScrapedSeriesNames {
         self.series
     }
 

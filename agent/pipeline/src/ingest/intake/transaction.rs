@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use line::{LineSenderIdentity, ValidatedLines};
-use spool::{CommitError, CommitTrigger, SealedBatch, SpoolWriteRequest};
+use spool::{CommitError, CommitTrigger, ReadConsistency, SealedBatch, SpoolWriteRequest};
 use tokio::sync::RwLockReadGuard;
 use tokio::time::Instant;
 
@@ -16,13 +16,19 @@ use crate::ingest::open_batch::{OpenBatch, UnbatchedLines};
 
 /// The batches of a large transaction keep this much of their content uncompressed too, for a link that sends them at once.
 const MAX_UNCOMPRESSED_BYTES: usize = 1024 * 1024;
+/// A transaction stays in memory until its commit, and then needs its size twice on disk, for the write-ahead log. It may
+/// take this many bytes, and the spool's limit divided by this.
+const MAX_STORED_BYTES: u64 = 32 * 1024 * 1024;
+const SPOOL_LIMIT_DIVISOR: u64 = 8;
+/// Every spool can take a transaction of this size.
+const SMALL_STORED_BYTES: u64 = 1024 * 1024;
 
 /// Collects lines for one commit. It holds the routing lock, so its owner must not wait for a client.
 pub struct IntakeTransaction<'a> {
     intake: &'a Intake,
     from: &'a LineSenderIdentity,
     routes: Arc<IntakeRoutes>,
-    /// The last batch of each link set that has lines or points.
+    /// The batch that is being filled, by link set.
     open_batches: BTreeMap<usize, OpenBatch>,
     sealed_batches: Vec<SealedBatch>,
     uncompressed_budget_bytes: usize,
@@ -62,10 +68,9 @@ impl Intake {
             }
         }
 
-        // The transaction must not overtake earlier lines for the same links.
-        for &link_set in transaction.open_batches.keys() {
-            self.flush_open_batch(&transaction.routes.shared_batches[link_set])
-                .await;
+        // The transaction must not overtake earlier lines.
+        for shared_batch in &transaction.routes.shared_batches {
+            self.flush_open_batch(shared_batch).await;
         }
         transaction.commit(CommitTrigger::Request, acks).await
     }
@@ -96,11 +101,34 @@ impl IntakeTransaction<'_> {
         if let Some(points) = points.filter(|points| !points.is_empty()) {
             let batch = self.open_batches.entry(UNROUTED_LINK_SET).or_default();
             batch.add_points(points, Instant::now());
+            if batch.is_full() {
+                self.seal_open_batch(UNROUTED_LINK_SET);
+            }
         }
 
         self.sealed_batches
             .extend(intake.count_and_seal_dead_letters(from, invalidated_count, lines));
         lines.clear();
+        Ok(())
+    }
+
+    /// Fails if the transaction has grown too large for the memory or for the spool.
+    pub async fn check_size(&self) -> Result<(), CommitError> {
+        let stored_bytes: u64 = self.sealed_batches.iter().map(SealedBatch::stored_bytes).sum();
+        if stored_bytes <= SMALL_STORED_BYTES {
+            return Ok(());
+        }
+
+        let spool_limit_bytes = self
+            .intake
+            .spool()
+            .read_with_consistency(ReadConsistency::Recent, |spool| Ok(spool.limit_bytes()))
+            .await
+            .map_err(|error| CommitError::Failed(error.to_string()))?;
+        let limit_bytes = MAX_STORED_BYTES.min(spool_limit_bytes / SPOOL_LIMIT_DIVISOR);
+        if stored_bytes > limit_bytes {
+            return Err(CommitError::TooLarge(limit_bytes));
+        }
         Ok(())
     }
 

@@ -32,7 +32,7 @@ const PREFERRED_ATTRIBUTES: [&str; 4] = ["host.name", "container.name", "k8s.pod
 /// The name of a suggested attribute is truncated to this length.
 const MAX_SUGGESTION_CHARS: usize = 100;
 
-fn fixed_seed_hash(value: impl Hash) -> u64 {
+pub(super) fn fixed_seed_hash(value: impl Hash) -> u64 {
     FixedState::default().hash_one(value)
 }
 

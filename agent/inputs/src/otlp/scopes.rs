@@ -3,14 +3,12 @@
 //! Like Prometheus, the agent leaves the scope out of a series. Two libraries in one process may report the same metric with
 //! the same attributes, though. Those points all get the labels of their scope, so their order does not matter.
 
-use std::hash::{BuildHasher as _, Hash};
-
-use foldhash::quality::FixedState;
 use foldhash::{HashMap, HashSet};
 use forwarder::remote_write::protobuf::ProtobufReader;
 
+use super::collisions::fixed_seed_hash;
 use super::messages::otlp_field;
-use super::metric::{OtlpMetric, bounded_utf8_prefix};
+use super::metric::{OtlpMetric, OtlpMetricType, bounded_utf8_prefix};
 use super::series::MAX_TRACKED_SERIES;
 use super::translation::{OtlpTranslationError, visit_fields_with_number};
 
@@ -38,15 +36,18 @@ impl<'m> InstrumentationScope<'m> {
     }
 }
 
-/// Calls `visit` with each metric of a resource, and its scope.
+/// Calls `visit` with each supported metric of a resource, and its scope.
 pub(super) fn visit_metrics<'m, E: From<OtlpTranslationError>>(
     resource_metrics: &'m [u8],
-    mut visit: impl FnMut(InstrumentationScope<'m>, &'m [u8]) -> Result<(), E>,
+    mut visit: impl FnMut(InstrumentationScope<'m>, &OtlpMetric<'m>) -> Result<(), E>,
 ) -> Result<(), E> {
     visit_fields_with_number(resource_metrics, otlp_field::RESOURCE_METRICS_SCOPE_METRICS, |scope_metrics| {
         let scope = InstrumentationScope::read(scope_metrics)?;
         visit_fields_with_number(scope_metrics, otlp_field::SCOPE_METRICS_METRICS, |metric| {
-            visit(scope, metric)
+            match OtlpMetric::parse(metric).map_err(OtlpTranslationError::from)? {
+                Some(metric) => visit(scope, &metric),
+                None => Ok(()),
+            }
         })
     })
 }
@@ -56,7 +57,11 @@ pub(super) fn visit_metrics<'m, E: From<OtlpTranslationError>>(
 pub(super) struct AmbiguousPoints(HashSet<u64>);
 
 impl AmbiguousPoints {
-    pub(super) fn find(resource_metrics: &[u8]) -> Result<Self, OtlpTranslationError> {
+    /// `hash_name` returns a hash of the name that a metric gets.
+    pub(super) fn find(
+        resource_metrics: &[u8],
+        mut hash_name: impl FnMut(&OtlpMetric<'_>) -> u64,
+    ) -> Result<Self, OtlpTranslationError> {
         // Most resources have one scope, and scopes rarely share a name, so the points are usually not read here.
         let mut scope_count = 0;
         visit_fields_with_number(resource_metrics, otlp_field::RESOURCE_METRICS_SCOPE_METRICS, |_| {
@@ -69,7 +74,7 @@ impl AmbiguousPoints {
 
         let mut names = KeysByScope::default();
         visit_metrics(resource_metrics, |scope, metric| {
-            names.add(hash(read_text(metric, otlp_field::METRIC_NAME)?), scope);
+            names.add(hash_name(metric), scope);
             Ok::<_, OtlpTranslationError>(())
         })?;
         if names.shared.is_empty() {
@@ -77,20 +82,21 @@ impl AmbiguousPoints {
         }
 
         let mut points = KeysByScope::default();
-        visit_metrics(resource_metrics, |scope, metric| match OtlpMetric::parse(metric)? {
-            Some(metric) if names.shared.contains(&hash(metric.name)) => {
-                visit_fields_with_number(metric.points, otlp_field::DATA_POINTS, |point| {
-                    points.add(point_key(&metric, point), scope);
-                    Ok::<_, OtlpTranslationError>(())
-                })
+        visit_metrics(resource_metrics, |scope, metric| {
+            let name_hash = hash_name(metric);
+            if !names.shared.contains(&name_hash) {
+                return Ok(());
             }
-            _ => Ok(()),
+            visit_fields_with_number(metric.points, otlp_field::DATA_POINTS, |point| {
+                points.add(point_key(name_hash, metric.kind, point), scope);
+                Ok::<_, OtlpTranslationError>(())
+            })
         })?;
         Ok(Self(points.shared))
     }
 
-    pub(super) fn contains(&self, metric: &OtlpMetric<'_>, point: &[u8]) -> bool {
-        !self.0.is_empty() && self.0.contains(&point_key(metric, point))
+    pub(super) fn contains(&self, name_hash: u64, kind: OtlpMetricType, point: &[u8]) -> bool {
+        !self.0.is_empty() && self.0.contains(&point_key(name_hash, kind, point))
     }
 }
 
@@ -112,12 +118,12 @@ impl<'m> KeysByScope<'m> {
 }
 
 /// A hash of the metric name and of the attributes of `point`, in any order. A malformed point is rejected later.
-fn point_key(metric: &OtlpMetric<'_>, point: &[u8]) -> u64 {
-    let mut key = hash(metric.name);
+fn point_key(name_hash: u64, kind: OtlpMetricType, point: &[u8]) -> u64 {
+    let mut key = name_hash;
     let mut fields = ProtobufReader(point);
     while let Ok(Some((number, value))) = fields.next() {
-        if number == metric.kind.attributes_field() {
-            key = key.wrapping_add(hash(value.bytes().ok()));
+        if number == kind.attributes_field() {
+            key = key.wrapping_add(fixed_seed_hash(value.bytes().ok()));
         }
     }
     key
@@ -130,8 +136,4 @@ fn read_text(message: &[u8], field_number: u64) -> Result<&str, OtlpTranslationE
         Ok::<_, OtlpTranslationError>(())
     })?;
     Ok(text)
-}
-
-fn hash(value: impl Hash) -> u64 {
-    FixedState::default().hash_one(value)
 }

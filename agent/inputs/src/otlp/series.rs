@@ -19,12 +19,12 @@ use topology::label_name::refers_to_attribute;
 use topology::model::{OtlpNamingScheme, OtlpSettings, RuleOutcome};
 
 use super::attributes::{OtlpAttributeTranslator, TranslatedAttributes, put_joined_label};
-use super::collisions::ResourceSeriesSketch;
+use super::collisions::{ResourceSeriesSketch, fixed_seed_hash};
 use super::messages::{
     AggregationTemporality, ExponentialHistogramDataPoint, HistogramDataPoint, NumberDataPoint, OtlpExemplar,
     SummaryDataPoint, ValueAtQuantile, prometheus_field,
 };
-use super::metric::OtlpMetricType;
+use super::metric::{OtlpMetric, OtlpMetricType};
 use super::names::{self, PrometheusUnit, ResourceAttributes};
 use super::scopes::InstrumentationScope;
 use super::values::{NS_PER_MS, STALE_MARKER_BITS, put_label, to_native_histogram};
@@ -211,7 +211,13 @@ impl<'a> OtlpSeriesWriter<'a> {
         }
     }
 
-    pub(super) fn begin_metric(
+    /// Starts a metric, and returns a hash of the name that it gets.
+    pub(super) fn begin_metric(&mut self, metric: &OtlpMetric<'_>) -> u64 {
+        self.set_metric(metric.kind, metric.temporality, metric.name, metric.help, metric.unit);
+        fixed_seed_hash(&self.metric_name)
+    }
+
+    fn set_metric(
         &mut self,
         kind: OtlpMetricType,
         temporality: AggregationTemporality,
@@ -289,7 +295,7 @@ impl<'a> OtlpSeriesWriter<'a> {
             attributes.push(Rc::clone(instance));
         }
 
-        self.begin_metric(
+        self.set_metric(
             OtlpMetricType::Gauge,
             AggregationTemporality::Cumulative,
             TARGET_INFO,

@@ -320,6 +320,13 @@ fn only_points_that_several_scopes_report_get_the_labels_of_their_scope() {
         ]
     );
     assert_eq!(translate_json(&request, "{name}")[2], "cart.wait.otel_scope_name.web.route.shared 5");
+
+    let different_units = request.replacen(r#""unit":"s""#, r#""unit":"ms""#, 1);
+    assert!(
+        !translate_json(&different_units, "prometheus")
+            .concat()
+            .contains("otel_scope")
+    );
 }
 
 #[test]

@@ -90,7 +90,8 @@ impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> R
     fn translate_resource(&mut self, resource_metrics: &[u8]) -> Result<(), E> {
         self.writer.begin_resource(read_resource(resource_metrics)?);
 
-        let ambiguous_points = AmbiguousPoints::find(resource_metrics)?;
+        let ambiguous_points =
+            AmbiguousPoints::find(resource_metrics, |metric| self.writer.begin_metric(metric))?;
         visit_metrics(resource_metrics, |scope, metric| {
             self.translate_metric(scope, metric, &ambiguous_points)
         })?;
@@ -105,18 +106,15 @@ impl<'a, E: From<OtlpTranslationError>, F: FnMut(OtlpTranslationOutput<'_>) -> R
     fn translate_metric(
         &mut self,
         scope: InstrumentationScope<'_>,
-        message: &[u8],
+        metric: &OtlpMetric<'_>,
         ambiguous_points: &AmbiguousPoints,
     ) -> Result<(), E> {
-        let Some(metric) = OtlpMetric::parse(message).map_err(OtlpTranslationError::from)? else {
-            return Ok(());
-        };
-
-        self.writer
-            .begin_metric(metric.kind, metric.temporality, metric.name, metric.help, metric.unit);
+        let name_hash = self.writer.begin_metric(metric);
         visit_fields_with_number(metric.points, otlp_field::DATA_POINTS, |point| {
-            let scope = ambiguous_points.contains(&metric, point).then_some(scope);
-            self.translate_point(&metric, point, scope)
+            let scope = ambiguous_points
+                .contains(name_hash, metric.kind, point)
+                .then_some(scope);
+            self.translate_point(metric, point, scope)
         })
     }
 

@@ -148,7 +148,7 @@ fn build_mesh(root: &ConfigValue<'_>) -> ConfigCheckResult<Mesh> {
 
 fn check_exporters_have_own_series(mesh: &Mesh, drafts: &MeshDraft<'_>) {
     for collision in poll_collisions::find_exporter_collisions(mesh) {
-        if collision.has_two_sources()
+        if collision.is_certain()
             && let Some(Ok(agent)) = drafts.agents.get(&collision.poll.agent.name)
             && let Some(value) = &agent.poll_value
         {

@@ -1,10 +1,14 @@
 //! Finds agents whose polls write the same series. `localhost:9100` is another exporter at each site, but has the same name.
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 
 use crate::TopologyDiagnostic;
 use crate::groups::{find_duplicates, group_by_key};
-use crate::model::{Agent, DeclaredMachine, Mesh, PollTarget, is_loopback, write_sanitized_segment};
+use crate::model::{
+    Agent, DatabaseUpstream, DeclaredMachine, Mesh, PollTarget, Rule, RuleAction, is_loopback,
+    write_sanitized_segment,
+};
 use crate::names::escape_for_message;
 use crate::route::{MetricRouteWaypoint, RouteTracer};
 
@@ -32,6 +36,17 @@ impl AgentPoll<'_> {
         }
     }
 
+    /// The logins of the agent at remote write databases.
+    fn database_logins(&self) -> HashSet<&str> {
+        let databases = self.agent.forward.iter().filter_map(|link| link.upstream.database());
+        databases
+            .filter_map(|database| match database {
+                DatabaseUpstream::Prometheus(prometheus) => prometheus.login.as_deref(),
+                DatabaseUpstream::Graphite(_) => None,
+            })
+            .collect()
+    }
+
     /// The name of one of its metrics.
     fn sample_name(&self) -> String {
         let endpoint = self.target.endpoint();
@@ -56,9 +71,10 @@ impl AgentPoll<'_> {
 }
 
 impl PollCollision<'_> {
-    /// Whether the targets are certainly different. Otherwise the agents may poll one target for redundancy.
-    pub(crate) fn has_two_sources(&self) -> bool {
+    /// Otherwise the agents may poll one target for redundancy, or their logins may select different tenants.
+    pub(crate) fn is_certain(&self) -> bool {
         self.poll.machine() != self.earlier.machine()
+            && self.poll.database_logins() == self.earlier.database_logins()
     }
 
     /// The message and the fix.
@@ -87,13 +103,16 @@ pub(crate) fn find_exporter_collisions(mesh: &Mesh) -> Vec<PollCollision<'_>> {
     find_collisions(mesh, |target| matches!(target, PollTarget::Prometheus(_)))
 }
 
-/// Equal addresses may lead to one exporter, or to one in the private network of each site.
-pub(crate) fn shared_exporter_warnings(mesh: &Mesh) -> impl Iterator<Item = TopologyDiagnostic> {
-    find_exporter_collisions(mesh).into_iter().map(|collision| {
+/// The collisions that are not certain enough for an error.
+pub(crate) fn possible_collision_warnings(mesh: &Mesh) -> Vec<TopologyDiagnostic> {
+    let mesh = without_filters(mesh);
+    let mut warnings = Vec::new();
+    for collision in find_exporter_collisions(&mesh) {
         let (message, fix) = collision.describe();
         let path = format!("agents.{}.poll", collision.poll.agent.name);
-        TopologyDiagnostic::for_key(path, message, format!("unless both poll the same exporter, {fix}"))
-    })
+        warnings.push(TopologyDiagnostic::for_key(path, message, format!("unless that is intended, {fix}")));
+    }
+    warnings
 }
 
 /// A munin-node usually reports its own name. One that calls itself `localhost` is named after its address, or after its
@@ -101,23 +120,40 @@ pub(crate) fn shared_exporter_warnings(mesh: &Mesh) -> impl Iterator<Item = Topo
 pub(crate) fn name_local_munin_nodes(mesh: &mut Mesh) {
     let is_local_munin_node =
         |target: &PollTarget| matches!(target, PollTarget::Munin { node, .. } if is_loopback(&node.host));
-    let agent_names: HashSet<String> = find_collisions(mesh, is_local_munin_node)
+    let colliding_targets: HashSet<_> = find_collisions(&without_filters(mesh), is_local_munin_node)
         .iter()
-        .filter(|collision| collision.has_two_sources())
-        .flat_map(|collision| [collision.poll, collision.earlier].map(|poll| poll.agent.name.clone()))
+        .filter(|collision| collision.poll.machine() != collision.earlier.machine())
+        .flat_map(|collision| [collision.poll, collision.earlier])
+        .map(|poll| (poll.agent.name.clone(), poll.target.endpoint().clone()))
         .collect();
 
-    for agent in mesh
-        .agents
-        .iter_mut()
-        .filter(|agent| agent_names.contains(&agent.name))
-    {
-        for poll in agent.poll.iter_mut().filter(|poll| is_local_munin_node(&poll.target)) {
-            if let PollTarget::Munin { fallback_host, .. } = &mut poll.target {
+    for agent in &mut mesh.agents {
+        for poll in &mut agent.poll {
+            if let PollTarget::Munin { node, fallback_host, .. } = &mut poll.target
+                && colliding_targets.contains(&(agent.name.clone(), node.clone()))
+            {
                 fallback_host.clone_from(&agent.name);
             }
         }
     }
+}
+
+/// `mesh` without the node rules and prefixes that could drop the traced metric, but pass others of the same target.
+fn without_filters(mesh: &Mesh) -> Cow<'_, Mesh> {
+    if mesh.agents.iter().filter(|agent| !agent.poll.is_empty()).count() < 2 {
+        return Cow::Borrowed(mesh);
+    }
+
+    let mut mesh = mesh.clone();
+    let is_kept = |rule: &Rule| !matches!(rule.action, RuleAction::Drop);
+    for agent in &mut mesh.agents {
+        agent.rules.retain(is_kept);
+        agent.prefixes = Default::default();
+    }
+    for consumer in &mut mesh.consumers {
+        consumer.rules.retain(is_kept);
+    }
+    Cow::Owned(mesh)
 }
 
 /// Follows one metric of each selected target that shares its names through the rules and links.
@@ -211,10 +247,12 @@ consumers: {{ c: {{ host: c, from: eu, graphite: g }} }}"
     }
 
     #[test]
-    fn an_address_that_two_sites_poll_gets_a_warning() {
-        let poll = "poll: { prometheus: '10.0.0.5:9100' }";
-        let warnings = Topology::parse(&mesh_yaml(poll, poll)).unwrap().warnings();
-        assert!(matches!(&*warnings, [warning] if warning.path == "agents.asia.poll"), "{warnings:?}");
+    fn an_uncertain_collision_gets_a_warning() {
+        let allowlist = "poll: { prometheus: localhost }, rules: [{ drop: '**', unless: 'load*' }]";
+        for keys in ["poll: { prometheus: '10.0.0.5:9100' }", allowlist] {
+            let warnings = Topology::parse(&mesh_yaml(keys, keys)).unwrap().warnings();
+            assert!(matches!(&*warnings, [warning] if warning.path == "agents.asia.poll"), "{warnings:?}");
+        }
     }
 
     #[test]

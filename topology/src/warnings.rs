@@ -8,7 +8,7 @@ use crate::model::{
     Agent, Broker, BrokerAckMode, DatabaseUpstream, GraphiteConfirmMode, GraphiteUpstream, Link,
     LinkEncoding, LinkPacing, Mesh, MeshGraph,
 };
-use crate::poll_collisions::shared_exporter_warnings;
+use crate::poll_collisions::possible_collision_warnings;
 use crate::remote_write_paths::RemoteWritePathNodes;
 use crate::{TopologyDiagnostic, competing_consumers, dead_rules, rule_warnings, variables};
 
@@ -48,7 +48,7 @@ impl Mesh {
         warnings.extend(cleartext_passcode_warnings(self));
         warnings.extend(dead_rules::dead_rule_warnings(self));
         warnings.extend(aggregate_warnings(self));
-        warnings.extend(shared_exporter_warnings(self));
+        warnings.extend(possible_collision_warnings(self));
         warnings
     }
 

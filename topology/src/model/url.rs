@@ -12,6 +12,8 @@ const MIN_BASE64_TOKEN_BYTES: usize = 20;
 
 /// The query parameters by which exporters select what to measure. Their values may look random, but are no secrets.
 const SELECTOR_PARAMETERS: [&str; 3] = ["target", "module", "match[]"];
+/// These choose the format or a part of an exporter's own metrics.
+const OPTION_PARAMETERS: [&str; 5] = ["format", "timeout", "collect[]", "exclude[]", "name[]"];
 
 #[expect(clippy::expect_used, reason = "the pattern is a constant")]
 static SECRET_PARAMETER: LazyLock<Regex> = LazyLock::new(|| {
@@ -67,14 +69,23 @@ impl HttpUrl {
         text
     }
 
-    /// Whether the query can select what an exporter reports on. Secrets and the output format cannot.
+    /// Whether the query can select what an exporter reports on. Secrets and [`OPTION_PARAMETERS`] cannot.
     pub(crate) fn has_selecting_query(&self) -> bool {
         let path = self.redacted_path();
         let (_, query) = path.split_once('?').unwrap_or_default();
         query.split(['&', ';']).any(|parameter| {
             let (name, value) = parameter.split_once('=').unwrap_or(("", parameter));
-            SELECTOR_PARAMETERS.contains(&name) || (name != "format" && !matches!(value, "" | REDACTED))
+            SELECTOR_PARAMETERS.contains(&name)
+                || (!OPTION_PARAMETERS.contains(&name) && !matches!(value, "" | REDACTED))
         })
+    }
+
+    /// Whether the redaction hides the target that the query selects.
+    pub(crate) fn has_redacted_selector(&self) -> bool {
+        let path = self.redacted_path();
+        SELECTOR_PARAMETERS
+            .iter()
+            .any(|name| path.contains(&format!("{name}={REDACTED}")))
     }
 
     /// Removes the secrets of this URL from `text`, such as an error response that repeats the request.

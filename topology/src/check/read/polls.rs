@@ -103,7 +103,10 @@ fn shorten_instances(polls: &mut [PollSettings]) {
     for candidate in exporters.iter().flat_map(|exporter| candidates(&exporter.url)) {
         *uses.entry(candidate).or_default() += 1;
     }
-    for exporter in &mut exporters {
+    for exporter in exporters
+        .iter_mut()
+        .filter(|exporter| !exporter.url.has_redacted_selector())
+    {
         let shortest = candidates(&exporter.url)
             .into_iter()
             .skip(usize::from(exporter.url.has_selecting_query()))
@@ -313,10 +316,17 @@ mod tests {
                 "b:1/probe?target=shop"
             );
         }
+        assert_ne!(
+            first_instance("'b:1/p?target=https://shop/?key=1'"),
+            first_instance("'b:1/p?target=https://mail/?key=1'")
+        );
         assert_eq!(first_instance("'b:1/m?db=a&token=hunter2'"), "b:1/m?db=a&token=REDACTED");
-        for url in
-            ["'b:1/actuator/prometheus'", "'b:1/m?token=hunter2'", "'b:1/v1/sys/metrics?format=prometheus'"]
-        {
+        for url in [
+            "'b:1/actuator/prometheus'",
+            "'b:1/m?collect[]=cpu'",
+            "'b:1/m?token=hunter2'",
+            "'b:1/v1/sys/metrics?format=prometheus'",
+        ] {
             assert_eq!(first_instance(url), "b:1");
         }
     }

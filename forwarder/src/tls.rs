@@ -29,7 +29,7 @@ use topology::model::{Endpoint, TlsClientSettings};
 
 pub use certificate::CertificateInfo;
 pub(crate) use expiry::recorded_expiry;
-pub use explain::describe_tls_error;
+pub use explain::{describe_io_error, describe_tls_error};
 pub use file::PemFileError;
 pub use identity::CertificateWithKey;
 pub use stream::TlsStream;
@@ -175,9 +175,10 @@ impl TlsClientCredentials {
     }
 }
 
-/// The cryptography provider for all TLS.
+/// The cryptography provider for all TLS. It also has the post-quantum groups that rustls leaves out by default.
 pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+    let kx_groups = aws_lc_rs::ALL_KX_GROUPS.to_vec();
+    Arc::new(CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() })
 }
 
 #[cfg(test)]

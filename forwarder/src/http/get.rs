@@ -271,9 +271,16 @@ fn resolve_redirect(base: &Uri, location: &[u8]) -> Option<Uri> {
 }
 
 fn redirect_error(location: &[u8]) -> HttpGetError {
-    // The query string of a login page may contain a token.
+    // The query string of a login page may contain a token, and the login a passcode.
     let location = location.split(|byte| *byte == b'?').next().unwrap_or_default();
-    HttpGetError::Redirected(EscapedBytes(location).to_string())
+    let mut location = EscapedBytes(location).to_string();
+
+    if let (Some(scheme_end), Some(login_end)) = (location.find("//"), location.rfind('@'))
+        && scheme_end < login_end
+    {
+        location.drain(scheme_end + 2..=login_end);
+    }
+    HttpGetError::Redirected(location)
 }
 
 /// Returns the body of `response`, unless it is a redirect or its status is not acceptable.
@@ -339,7 +346,7 @@ mod tests {
         let server = async {
             let (mut client, _) = listener.accept().await.unwrap();
             client.read_buf(&mut Vec::new()).await.unwrap();
-            let response = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://new.example/?token=x\r\nContent-Length: 0\r\n\r\n";
+            let response = "HTTP/1.1 301 Moved Permanently\r\nLocation: https://u:hunter2@new.example/?token=x\r\nContent-Length: 0\r\n\r\n";
             client.write_all(response.as_bytes()).await.unwrap();
             client
         };

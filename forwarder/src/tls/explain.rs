@@ -83,6 +83,11 @@ fn describe_alert(alert: AlertDescription) -> String {
     }
 }
 
+/// Describes an error of a connection that may use TLS.
+pub fn describe_io_error(error: &io::Error) -> String {
+    as_rustls_error(error).map_or_else(|| error.to_string(), describe_tls_error)
+}
+
 /// Describes an error of rustls, whose own messages often contain Rust values.
 pub fn describe_tls_error(error: &Error) -> String {
     match error {
@@ -108,7 +113,12 @@ fn describe_certificate_error(error: &CertificateError) -> String {
         }
         CertificateError::ExpiredContext { .. } => "it has expired, or its CA has".to_owned(),
         CertificateError::NotValidYetContext { .. } => "it is not valid yet, or its CA is not".to_owned(),
-        CertificateError::InvalidPurposeContext { .. } => error.to_string(),
+        CertificateError::InvalidPurposeContext { required, .. } => {
+            format!("its extendedKeyUsage does not allow {required}")
+        }
+        CertificateError::BadSignature => {
+            format!("it has a wrong signature, or a key other than {SUPPORTED_KEYS}")
+        }
         // These come from webpki, which rustls does not export.
         CertificateError::Other(OtherError(cause)) => match spell_out_variant(cause).as_str() {
             "unsupported cert version" => format!("it {VERSION_1_REMEDY}"),

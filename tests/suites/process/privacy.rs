@@ -71,13 +71,17 @@ fn a_token_in_a_scrape_url_appears_nowhere() {
     );
     let agent = AllInputsAgent::start(ScratchDir::new("token"), &[&poll]);
 
-    // The exporter repeats the request in its response.
+    // The exporter repeats the request in a redirect that the agent cannot follow.
     for stream in exporter.incoming() {
         let mut stream = stream.unwrap();
         let mut request = [0; 4096];
         let length = stream.read(&mut request).unwrap();
         let path = str::from_utf8(&request[..length]).unwrap().split(' ').nth(1).unwrap();
-        write!(stream, "HTTP/1.1 302 Found\r\nLocation: /v2{path}\r\nContent-Length: 0\r\n\r\n").unwrap();
+        write!(
+            stream,
+            "HTTP/1.1 302 Found\r\nLocation: ftp://{address}/v2{path}\r\nContent-Length: 0\r\n\r\n"
+        )
+        .unwrap();
         if path == "/a?token=hunter2" && agent.problems_text().contains("/v2/a") {
             break;
         }

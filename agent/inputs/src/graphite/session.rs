@@ -92,7 +92,7 @@ pub(super) enum GraphiteInputSessionError {
     #[error("the lines were not committed: {0}")]
     NotCommitted(#[from] CommitError),
     /// The connection failed, or the client reset it.
-    #[error("the connection was lost: {0}")]
+    #[error("the connection was lost: {}", forwarder::tls::describe_io_error(.0))]
     ConnectionLost(#[from] io::Error),
     /// The client speaks another protocol.
     #[error("{1}")]

@@ -230,6 +230,7 @@ fn session_error_message(
             Some("the client disconnected in the middle of a frame; the frame was discarded".to_owned())
         }
         SessionReaderStopReason::ConnectionLost(error) => {
+            let error = forwarder::tls::describe_io_error(&error);
             tracing::debug!(%peer, %error, "stomp session ended: the connection broke");
             None
         }

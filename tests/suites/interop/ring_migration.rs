@@ -68,7 +68,8 @@ fn the_advised_command_moves_a_full_spool_into_a_ring() {
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(", ");
-    topology("16MiB", format!("graphite: {{ ring: [{ring}], replicas: {REPLICAS} }}"));
+    // A correction would repeat the last line of each name at some point.
+    topology("16MiB", format!("graphite: {{ ring: [{ring}], replicas: {REPLICAS} }}, replay_window: off"));
     agent.signal(Signal::HUP);
 
     let advice = poll_until(WAIT_TIMEOUT, "the advice", || {

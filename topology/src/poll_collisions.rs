@@ -238,7 +238,7 @@ consumers: {{ c: {{ host: c, from: eu, graphite: g }} }}"
     fn sites_with_databases_of_their_own_never_collide() {
         let site = |name| {
             format!(
-                "{name}: {{ host: {name}, forward: {{ name: g, to: 'graphite://localhost' }}, poll: {{ prometheus: localhost }} }}"
+                "{name}: {{ host: {name}, forward: {{ name: g, to: 'graphite://localhost:2013' }}, poll: {{ prometheus: localhost }} }}"
             )
         };
         let mesh =

@@ -54,7 +54,7 @@ fn an_interrupted_poll_leaves_nothing() {
     let [hold, reached] = ["hold", "reached"].map(|name| scratch.path().join(name));
     let many_values = "seq 6000 | sed 's/.*/a_field_with_a_rather_long_name_&.value 1/'".to_owned();
     let blocking = format!(
-        "[ \"$1\" = config ] && exit; touch {reached}; while [ -e {hold} ]; do sleep 0.1; done; echo a.value 1",
+        "[ \"$1\" = config ] && exec echo a.label a; touch {reached}; while [ -e {hold} ]; do sleep 0.1; done; echo a.value 1",
         hold = hold.display(),
         reached = reached.display()
     );

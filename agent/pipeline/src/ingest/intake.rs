@@ -262,7 +262,7 @@ impl Intake {
 
         let IntakeRoutes { router, shared_batches, .. } = &*routing.routes;
         let LineRoutingOutcome { groups, points, invalidated_count, rejections } =
-            self.filter_and_route(from, router, routing.queue_index, lines);
+            self.filter_and_route(from, router, routing.queue_index, lines, self.wall_time());
 
         let mut commits = Vec::with_capacity(groups.len());
         if let Some(points) = points.filter(|points| !points.is_empty()) {
@@ -294,6 +294,7 @@ impl Intake {
         router: &LineRouter,
         queue: usize,
         lines: &'a mut ValidatedLines,
+        accepted_at: WallTime,
     ) -> LineRoutingOutcome<'a> {
         // Other inputs have users, and the rejected names were never checked against the user's `prefixes`.
         let is_anonymous = matches!(from.input, InputKind::Graphite | InputKind::Udp | InputKind::Pickle);
@@ -326,7 +327,7 @@ impl Intake {
 
         self.0.taps.copy_to_all(from, &lines.text);
 
-        let mut points = self.begin_collecting(from, queue);
+        let mut points = self.begin_collecting(from, queue, accepted_at);
         if let Some(points) = &mut points {
             self.0.aggregator.lock().collect_lines(lines, points);
         }
@@ -589,7 +590,7 @@ impl RoutingLockGuard<'_> {
         intake: &'a Intake,
         from: &LineSenderIdentity,
     ) {
-        if let Some(points) = intake.begin_collecting(from, self.queue_index) {
+        if let Some(points) = intake.begin_collecting(from, self.queue_index, intake.wall_time()) {
             router.enable_aggregates(intake.aggregator(), points);
         }
     }

@@ -56,11 +56,12 @@ impl Intake {
         &self,
         from: &LineSenderIdentity,
         queue: usize,
+        accepted_at: WallTime,
     ) -> Option<CollectedPoints> {
         if !self.has_aggregates() || from.input == InputKind::SelfMetrics {
             return None;
         }
-        Some(CollectedPoints::new(from, queue, self.wall_time()))
+        Some(CollectedPoints::new(from, queue, accepted_at))
     }
 
     /// Seals the `points` of a request that has its own commit. Returns `None` if there is nothing to commit.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forwarder::WallTime;
 use line::{LineSenderIdentity, ValidatedLines};
 use spool::{CommitError, CommitTrigger, ReadConsistency, SealedBatch, SpoolWriteRequest};
 use tokio::sync::RwLockReadGuard;
@@ -28,6 +29,8 @@ pub struct IntakeTransaction<'a> {
     intake: &'a Intake,
     from: &'a LineSenderIdentity,
     routes: Arc<IntakeRoutes>,
+    /// Aggregates judge all points by this time, so that they are all on time or all late.
+    began_at: WallTime,
     /// The batch that is being filled, by link set.
     open_batches: BTreeMap<usize, OpenBatch>,
     sealed_batches: Vec<SealedBatch>,
@@ -44,6 +47,7 @@ impl Intake {
             intake: self,
             from,
             routes: self.routes(),
+            began_at: self.wall_time(),
             open_batches: BTreeMap::new(),
             sealed_batches: Vec::new(),
             uncompressed_budget_bytes: MAX_UNCOMPRESSED_BYTES,
@@ -84,8 +88,13 @@ impl IntakeTransaction<'_> {
         }
 
         let Self { intake, from, .. } = *self;
-        let LineRoutingOutcome { groups, points, invalidated_count, rejections } =
-            intake.filter_and_route(from, &self.routes.router, intake.queue_index(queue)?, lines);
+        let LineRoutingOutcome { groups, points, invalidated_count, rejections } = intake.filter_and_route(
+            from,
+            &self.routes.router,
+            intake.queue_index(queue)?,
+            lines,
+            self.began_at,
+        );
         self.rejections += rejections;
 
         for group in groups {

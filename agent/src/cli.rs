@@ -109,7 +109,7 @@ if they acknowledge nothing for a minute.")]
     Replay(replay::ReplayArguments),
     /// Show the problems of a node or the whole mesh, with suggested fixes
     Status(status::StatusArguments),
-    /// List past outages, delays, rejected producers and all data loss
+    /// List the incidents of a node or the mesh, and what each one has lost
     Outages(outages::OutagesArguments),
     /// Stream the metrics that pass through the local agent
     Tap(tap::TapArguments),

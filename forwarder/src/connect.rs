@@ -31,7 +31,7 @@ pub use kernel::{TcpState, is_send_queue_hidden};
 pub use own_address::find_own_listener;
 pub use path::{SendProgressCallback, has_sent_within};
 pub(crate) use path_meter::MeteredConnection;
-pub use path_meter::{PathMeter, PathQuality};
+pub use path_meter::{PathMeter, PathQuality, PathTraffic};
 pub use proxy::ProxyError;
 pub(crate) use proxy::open_tunnel;
 pub use tls_endpoint::{EXPIRY_WARNING_PERIOD, TlsEndpoint};

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use topology::model::Endpoint;
 
-use crate::connect::{PathMeter, PathQuality};
+use crate::connect::{PathMeter, PathQuality, PathTraffic};
 
 /// How long after its last failure an endpoint is tried again.
 pub const ENDPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -48,6 +48,8 @@ struct LinkEndpoints {
     outage_at: Option<Instant>,
     recovered: Arc<Notify>,
     has_other_broker: bool,
+    /// It outlasts the records, as does the connection for replies.
+    traffic: Arc<Mutex<PathTraffic>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -111,13 +113,15 @@ impl EndpointHealth {
 
     /// The meter for all connections to `endpoint`.
     pub fn path_meter(&self, endpoint: &Endpoint) -> PathMeter {
-        self.0
-            .lock()
-            .records
-            .entry(endpoint.clone())
-            .or_default()
-            .path_meter
-            .clone()
+        let mut link = self.0.lock();
+        let mut meter = link.records.entry(endpoint.clone()).or_default().path_meter.clone();
+        meter.traffic = Arc::clone(&link.traffic);
+        meter
+    }
+
+    /// The traffic to and from all endpoints.
+    pub(crate) fn traffic(&self) -> PathTraffic {
+        *self.0.lock().traffic.lock()
     }
 
     /// The recently measured path with the longest round trip, and its endpoint.
@@ -320,5 +324,24 @@ mod tests {
 
         health.record_up(&endpoint(), later);
         assert_eq!(health.outages_for_status(later), []);
+    }
+
+    #[test]
+    fn traffic_is_counted_with_headers_even_after_the_link_has_restarted() {
+        let health = EndpointHealth::default();
+        let meter = health.path_meter(&endpoint());
+        let mut connection = crate::connect::MeteredConnection::default();
+
+        for packets in [1, 3] {
+            let state = crate::connect::TcpState {
+                sent_bytes: 100 * u64::from(packets),
+                sent_packets: packets,
+                received_packets: packets,
+                ..Default::default()
+            };
+            meter.record_traffic(&mut connection, &state);
+            health.clear();
+        }
+        assert_eq!(health.traffic(), PathTraffic { sent_bytes: 3 * 152, received_bytes: 3 * 52 });
     }
 }

@@ -85,12 +85,12 @@ pub use self::timeouts::{
     PEER_SILENCE_TIMEOUT, SAVE_INTERVAL, SELF_METRICS_INTERVAL, WATERMARK_UPDATE_INTERVAL,
 };
 pub use self::watermark::{
-    AgentDowntime, Arrivals, BacklogLimit, BacklogOutlook, ClockOffsets, CompetitorSnapshot, FeedSnapshot,
-    InboundFeedKey, NodeEgressRoute, OriginArrivals, OriginOutlooks, OriginWatermarks, OutletNextHop,
-    OutletUpdate, OverdueLossVerdict, OverdueMessages, ProcessedMessageQuery, REJECTED_SAMPLES_BACKLOG,
-    SavedWatermarkState, SiteWatermark, UnverifiedDeliveryReason, UnverifiedRange, WatermarkMessage,
-    WatermarkPlan, WatermarkSnapshot, WatermarkTracker, WatermarkUpdater, broker_queue_key,
-    retry_backlog_name, to_local_time,
+    AgentDowntime, Arrivals, BacklogLimit, BacklogOutlook, ClockOffsets, CompetitorSnapshot, FaultKind,
+    FaultReport, FeedSnapshot, InboundFeedKey, NodeEgressRoute, NodeRecord, OriginArrivals, OriginOutlooks,
+    OriginWatermarks, OutletNextHop, OutletUpdate, OverdueLossVerdict, OverdueMessages,
+    ProcessedMessageQuery, REJECTED_SAMPLES_BACKLOG, SavedWatermarkState, SiteWatermark,
+    UnverifiedDeliveryReason, UnverifiedRange, WatermarkMessage, WatermarkPlan, WatermarkSnapshot,
+    WatermarkTracker, WatermarkUpdater, broker_queue_key, retry_backlog_name, to_local_time,
 };
 #[cfg(feature = "test-util")]
 pub use self::watermark::{BROKER_TOPOLOGY, HUB_TOPOLOGY, WatermarkTestNode};

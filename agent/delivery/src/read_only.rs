@@ -10,7 +10,7 @@ use super::acks::AcksView;
 use super::carbon_cache::ShortReplayWindow;
 use super::carbon_cache::drops::CarbonDropStatus;
 use super::replay::state::DatabaseRecoveryHistory;
-use super::watermark::{ClockOffsets, WatermarkSnapshot};
+use super::watermark::{ClockOffsets, NodeRecord, WatermarkSnapshot};
 
 /// A handle that returns copies of the delivery state of one node.
 #[derive(Debug)]
@@ -25,6 +25,11 @@ impl ReadOnlyDelivery {
     /// The watermarks. `sender_clocks` says how far the clock of each sender is ahead of this node's.
     pub fn watermarks(&self, sender_clocks: &ClockOffsets, now: WallTime) -> WatermarkSnapshot {
         self.0.watermarks.snapshot(sender_clocks, now)
+    }
+
+    /// The records of outages and losses that other nodes have sent, by node.
+    pub fn stored_records(&self) -> BTreeMap<String, NodeRecord> {
+        self.0.watermarks.stored_records()
     }
 
     /// The end-to-end acknowledgements.

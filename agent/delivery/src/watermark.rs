@@ -16,7 +16,8 @@
 //! acknowledgements, the sender therefore counts a batch as unsent until it is acknowledged. Without them, its watermark
 //! lists send sequence numbers, and takes effect only once the readers have processed them all (`reconcile`).
 //!
-//! `unverified` lists the ranges that a watermark has passed without evidence of delivery. The tracker does not judge
+//! `unverified` lists the ranges that a watermark has passed without evidence of delivery, and `node_records`
+//! carries the outages and losses of each agent. The tracker does not judge
 //! whether a site is late: it publishes a `snapshot` and the `arrivals`, from which `status` rates each site.
 //!
 //! The tracker does no I/O. The `updater` reads the spool on its behalf.
@@ -27,6 +28,7 @@ mod duplicate_agents;
 mod feed;
 mod in_progress;
 pub(crate) mod message;
+mod node_records;
 mod outlets;
 mod outlook;
 mod plan;
@@ -63,6 +65,8 @@ use feed::{FeedWatermarkCheckpoint, FeedWatermarkState};
 use in_progress::InProgressMessages;
 pub use message::{OriginWatermarks, WatermarkMessage};
 use message::{WatermarkClaim, advance_watermarks};
+use node_records::NodeRecords;
+pub use node_records::{FaultKind, FaultReport, NodeRecord};
 pub use outlets::{
     NodeEgressRoute, OutletNextHop, REJECTED_SAMPLES_BACKLOG, broker_queue_key, retry_backlog_name,
 };
@@ -144,6 +148,7 @@ struct WatermarkTrackerState {
     reader_spools: ReaderSpoolLossDetector,
     agent_processes: DuplicateAgentDetector,
     downtimes: DowntimeHistory,
+    node_records: NodeRecords,
     reader_clocks: FastReaderClocks,
     arrivals: Arrivals,
     /// By agent.
@@ -243,6 +248,12 @@ impl WatermarkTracker {
         for downtime in watermark.downtimes.drain(..) {
             if feed.config.origins.contains(&downtime.node) {
                 state.downtimes.insert(downtime);
+            }
+        }
+
+        for page in watermark.records.drain(..) {
+            if page.node == feed.config.sender || feed.config.origins.contains(&page.node) {
+                state.node_records.insert_page(page, now);
             }
         }
 
@@ -495,6 +506,7 @@ impl WatermarkTracker {
             }
         }
         state.downtimes.rotate();
+        state.node_records.rotate();
         state.reader_spools.give_up_on_removed_readers(&state.plan.sites, now);
 
         state.routes.retain(|site, _| state.plan.sites.contains(site));
@@ -546,6 +558,7 @@ impl WatermarkTrackerState {
             spool_created_ms: self.spool_created_at,
             unverified: latest_unverified.cloned(),
             downtimes: self.downtimes.announcements(&claim.times, now),
+            records: self.node_records.pages_to_send(&self.plan.node, now),
             claim,
             ..WatermarkMessage::default()
         }

@@ -31,6 +31,8 @@ pub struct ValidatedLines {
     /// The number of further rejected lines per reason, in the order of [`RejectionReason::ALL`]. `nan` lines are
     /// counted only here.
     pub unlisted_rejection_counts: [u32; RejectionReason::ALL.len()],
+    /// The name in the last `nan` line, if there is one.
+    pub last_nan_name: Vec<u8>,
 }
 
 /// A rejected line.
@@ -243,6 +245,7 @@ impl ValidatedLines {
         self.is_generated = false;
         self.rejected.clear();
         self.unlisted_rejection_counts = Default::default();
+        self.last_nan_name.clear();
     }
 
     /// Whether there was no line at all.
@@ -261,6 +264,19 @@ impl ValidatedLines {
         self.rejected.len() as u64 + unlisted_count - self.nan_count()
     }
 
+    /// The number of rejected lines for each reason that has any.
+    pub fn rejection_counts(&self) -> impl Iterator<Item = (RejectionReason, u64)> {
+        let counts =
+            RejectionReason::ALL
+                .iter()
+                .zip(self.unlisted_rejection_counts)
+                .map(|(&reason, unlisted)| {
+                    let listed = self.rejected.iter().filter(|line| line.reason == reason).count();
+                    (reason, listed as u64 + u64::from(unlisted))
+                });
+        counts.filter(|&(reason, count)| count > 0 && reason != RejectionReason::Nan)
+    }
+
     /// How many lines had the value `nan`.
     pub fn nan_count(&self) -> u64 {
         u64::from(self.unlisted_rejection_counts[RejectionReason::Nan as usize])
@@ -268,6 +284,11 @@ impl ValidatedLines {
 
     /// Adds a rejected line.
     pub fn reject(&mut self, reason: RejectionReason, line: &[u8]) {
+        if reason == RejectionReason::Nan {
+            let name = line.trim_ascii_start().split(u8::is_ascii_whitespace).next();
+            name.unwrap_or_default().clone_into(&mut self.last_nan_name);
+        }
+
         if self.rejected.len() < MAX_LISTED_REJECTIONS && reason != RejectionReason::Nan {
             let line = line[..line.len().min(MAX_LINE_BYTES)].to_vec();
             self.rejected.push(RejectedLine { reason, line });

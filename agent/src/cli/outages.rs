@@ -1,43 +1,43 @@
-//! `packetboat outages`: lists link outages and delays, periods when producers were rejected, and late or lost metrics.
-//! The history is stored on disk, so it is also available while the node is stopped.
+//! `packetboat outages`: lists the incidents of a mesh or of one node. The history is stored on disk, so it is also
+//! available while a node is stopped.
 
-use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use clap::Args;
-use delivery::{
-    AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, RestartRecoveryState, UnverifiedRange,
-};
-use forwarder::{Clock, RoundedDuration, WallTime};
+use delivery::{AgentDowntime, DatabaseRecoveryHistory, GraphiteRestartRecord, UnverifiedRange};
+use forwarder::{Clock, WallTime};
 use serde::Serialize;
-use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolLinkReport};
-use status::losses::{
-    format_accepted_range, format_date, format_date_time, format_loss_start, format_lost_count,
-    format_time_range, format_unverified_range, loss_cause,
-};
+use spool::{LossEntry, ReadOnlySpool, RejectedSamplesSummary, SpoolReport};
+use status::incidents::{Incident, IncidentHistory};
+use status::losses::{format_date, format_second};
 use status::sites::DeliveryGap;
+use status::survey::STATUS_TIMEOUTS;
+use status::survey::overview::format_name_list;
 use status::{NodeStatus, OutageView};
 use topology::Topology;
-use topology::humanize::format_thousands;
 
+use crate::cli::control::query_agent;
+use crate::cli::escape::EscapedLine;
 use crate::cli::local_node::{find_local_nodes, list_default_spool_dirs, node_dir};
+use crate::cli::query::NodeQueryOptions;
 use crate::cli::status::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::status::source::NodeStatusSource;
 use crate::cli::tls::TlsArguments;
-use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, wrap};
+use crate::cli::{CliError, DEFAULT_TOPOLOGY_FILE, STATE_ROOT_DIR, load_topology, wrap};
+use crate::node::control::ControlRequest;
 use crate::node::watermark_file::WatermarkFile;
 
 #[derive(Debug, Args)]
 pub(super) struct OutagesArguments {
+    /// Show the whole mesh defined in this topology file, or in the installed one. With `--node`, it only names the file
+    #[arg(short, long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_TOPOLOGY_FILE)]
+    topology: Option<PathBuf>,
     /// The agent or consumer to query, on this host or another one
     #[arg(long, value_name = "NAME", conflicts_with_all = ["dir", "url"])]
     node: Option<String>,
-    /// The topology file
-    #[arg(short, long, value_name = "FILE", default_value = DEFAULT_TOPOLOGY_FILE)]
-    topology: PathBuf,
     /// Read the history from this spool directory (`spool.dir` in the topology); also works if the node is stopped
     #[arg(long, value_name = "DIR", conflicts_with = "url")]
     dir: Option<PathBuf>,
@@ -46,7 +46,7 @@ pub(super) struct OutagesArguments {
     url: Option<String>,
     #[command(flatten)]
     tls: TlsArguments,
-    /// Show only events newer than this, such as 2h or 7d
+    /// Show only the incidents of this period, such as 2h or 30d
     #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = topology::mistyped::parse_age)]
     since: Option<Duration>,
     /// Print one JSON object per line
@@ -54,72 +54,164 @@ pub(super) struct OutagesArguments {
     json: bool,
 }
 
-/// The outage history of a node, newest first.
-#[derive(Debug, Default)]
-pub(super) struct OutageHistory {
-    outages: Vec<OutageView>,
-    gaps: Vec<DeliveryGap>,
-    downtimes: Vec<AgentDowntime>,
-    losses: Vec<LossEntry>,
-    rejections: Vec<LinkDatabaseRejection>,
-    unverified: Vec<UnverifiedRange>,
-    restarts: Vec<GraphiteRestartRecord>,
-    /// The history begins at this time.
-    spool_created_at: Option<WallTime>,
-}
-
-/// Metrics that a link's database rejected and that are set aside.
-#[derive(Debug, Serialize)]
-struct LinkDatabaseRejection {
-    link: String,
-    #[serde(flatten)]
-    refusal: RejectedSamplesSummary,
-}
-
-fn collect_rejections(links: Vec<SpoolLinkReport>) -> Vec<LinkDatabaseRejection> {
-    let mut rejections = Vec::new();
-    for link in links {
-        for rejection in link.rejections {
-            rejections.push(LinkDatabaseRejection { link: link.name.clone(), refusal: rejection });
-        }
-    }
-    rejections
-}
-
-/// A line of `--json`.
+/// A line of `--json`: an incident, the summary, or one of the facts that a single node stores.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum OutageHistoryJsonLine<'a> {
+enum JsonLine<'a> {
+    Incident(&'a Incident),
+    Summary {
+        text: String,
+        missing_records: Vec<&'a str>,
+    },
     Outage(&'a OutageView),
     #[serde(rename = "hole")]
     Gap(&'a DeliveryGap),
     Downtime(&'a AgentDowntime),
     Loss(&'a LossEntry),
-    Refused(&'a LinkDatabaseRejection),
+    Refused(LinkDatabaseRejection<'a>),
     Unverified(&'a UnverifiedRange),
     #[serde(rename = "database_restart")]
     Restart(&'a GraphiteRestartRecord),
 }
 
+/// Metrics that a link's database rejected and that are set aside.
+#[derive(Debug, Serialize)]
+struct LinkDatabaseRejection<'a> {
+    link: &'a str,
+    #[serde(flatten)]
+    refusal: &'a RejectedSamplesSummary,
+}
+
 pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
-    let since = Clock::system().now() - arguments.since.unwrap_or(Duration::MAX);
-    let mut history = match &arguments.dir {
-        Some(dir) => OutageHistory::read_from_spool(dir)?,
-        None => OutageHistory::fetch(arguments)?,
+    let OutagesArguments { topology, node, dir, url, tls, since, json } = arguments;
+    let cutoff = Clock::system().now() - since.unwrap_or(Duration::MAX);
+
+    let mut statuses = Vec::new();
+    let history = match (topology, node, dir, url) {
+        (Some(topology), None, None, None) => fetch_mesh_history(topology, tls)?,
+        _ => {
+            statuses = fetch_selected_nodes(arguments)?;
+            IncidentHistory::for_nodes(&statuses)
+        }
     };
-    history.remove_events_before(since);
 
     let mut out = io::BufWriter::new(io::stdout().lock());
-    if arguments.json {
-        for entry in history.json_entries() {
-            serde_json::to_writer(&mut out, &entry)?;
-            writeln!(out)?;
+    if *json {
+        let incidents = history.incidents_since(cutoff);
+        let mut lines: Vec<_> = statuses
+            .iter()
+            .flat_map(|status| stored_facts(status, cutoff))
+            .collect();
+        lines.extend(incidents.iter().map(JsonLine::Incident));
+        lines.push(JsonLine::Summary {
+            text: history.summarize(&incidents, cutoff),
+            missing_records: history.missing_records(),
+        });
+
+        for line in lines {
+            writeln!(out, "{}", serde_json::to_string(&line)?)?;
         }
     } else {
-        out.write_all(history.render(&TerminalCapabilities::from_stdout()).as_bytes())?;
+        out.write_all(render_history(&history, cutoff, &TerminalCapabilities::from_stdout()).as_bytes())?;
     }
     out.flush()?;
     Ok(())
+}
+
+/// Queries all nodes. A node on this host that does not respond over HTTP may have its control socket, or at least its spool.
+fn fetch_mesh_history(topology: &Path, tls: &TlsArguments) -> Result<IncidentHistory, CliError> {
+    let mesh = load_topology(topology)?;
+    let members = mesh.roster().members;
+    let mut history =
+        IncidentHistory::for_mesh(members.iter().map(|member| &member.name), Clock::system().now());
+
+    let options = NodeQueryOptions { timeouts: STATUS_TIMEOUTS, url_overrides: &[], tls };
+    let (statuses, errors) = options.query_all::<NodeStatus>(&mesh, &members, "status.json")?;
+    for status in statuses.values() {
+        history.add_status(status);
+    }
+
+    for node in mesh.nodes().filter(|node| errors.contains_key(node.name)) {
+        let dir = node_dir(node);
+        let status = match query_agent(&dir, &ControlRequest::Status) {
+            Ok(Some(status)) => Ok(status),
+            Ok(None) | Err(_) => read_stored_status(&dir),
+        };
+        if let Ok(status) = status
+            && status.name == node.name
+        {
+            history.add_status(&status);
+        }
+    }
+    Ok(history)
+}
+
+/// Queries the selected node. Falls back to the spools if the node is on this host and does not respond.
+fn fetch_selected_nodes(arguments: &OutagesArguments) -> Result<Vec<NodeStatus>, CliError> {
+    let OutagesArguments { node, topology, dir, url, tls, .. } = arguments;
+    if let Some(dir) = dir {
+        return Ok(vec![read_stored_status(dir)?]);
+    }
+
+    let topology = topology.as_deref().unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
+    let source = NodeStatusSource::select(url.as_deref(), node.as_deref(), topology, tls)?;
+    let query_error = match source.fetch_status() {
+        Ok(status) => return Ok(vec![status]),
+        Err(error) if source.named_dir.is_none() && (url.is_some() || node.is_some()) => {
+            return Err(error.into());
+        }
+        Err(error) => error,
+    };
+
+    let statuses = read_local_spools(&source, topology);
+    Ok(statuses.map_err(|error| anyhow!("{query_error:#}; {error:#}; specify a spool with --dir"))?)
+}
+
+/// Reads the spool of the node that `source` names, or those of the local nodes of `topology`, or else those in
+/// [`STATE_ROOT_DIR`].
+pub(super) fn read_local_spools(
+    source: &NodeStatusSource,
+    topology: &Path,
+) -> anyhow::Result<Vec<NodeStatus>> {
+    let mut dirs = Vec::from_iter(source.named_dir.clone());
+    if dirs.is_empty()
+        && let Ok(mesh) = Topology::load(topology)
+    {
+        dirs.extend(find_local_nodes(&mesh).into_iter().map(node_dir));
+        dirs.dedup();
+    }
+    if dirs.is_empty() {
+        dirs = list_default_spool_dirs();
+    }
+
+    ensure!(!dirs.is_empty(), "no readable spool found in {STATE_ROOT_DIR}");
+    dirs.iter().map(|dir| read_stored_status(dir)).collect()
+}
+
+/// The parts of a node's status that are stored in `dir`.
+fn read_stored_status(dir: &Path) -> anyhow::Result<NodeStatus> {
+    let spool = ReadOnlySpool::open(dir)?;
+    let name = spool.owner()?;
+    let losses = spool.losses()?;
+    let WatermarkFile { watermarks, sites } = or_warn(WatermarkFile::read(dir));
+    let evictions = spool.unverified_metrics()?.into_iter();
+    let evicted_ranges = evictions.map(|metrics| UnverifiedRange::from_evicted_metrics(&name, metrics));
+
+    Ok(NodeStatus {
+        now_ms: Clock::system().now(),
+        outages: OutageView::attribute_losses(spool.outages()?, &losses),
+        unverified: UnverifiedRange::sort_and_dedup(evicted_ranges.chain(watermarks.unverified_ranges())),
+        spool_created_ms: watermarks.spool_created_ms,
+        kind: sites.kind.unwrap_or_default(),
+        gaps: sites.into_gaps(),
+        downtimes: watermarks.downtimes,
+        records: watermarks.records,
+        database_restarts: or_warn(DatabaseRecoveryHistory::read(dir)).restarts,
+        spool: SpoolReport { links: spool.link_reports()?, ..SpoolReport::default() },
+        losses,
+        name,
+        ..NodeStatus::default()
+    })
 }
 
 /// An unreadable state file must not hide the rest of the history.
@@ -130,385 +222,126 @@ fn or_warn<T: Default>(state: anyhow::Result<T>) -> T {
     })
 }
 
-impl OutageHistory {
-    pub(super) fn read_from_spool(dir: &Path) -> anyhow::Result<Self> {
-        let spool = ReadOnlySpool::open(dir)?;
-        let losses = spool.losses()?;
-        let WatermarkFile { watermarks, sites } = or_warn(WatermarkFile::read(dir));
-        let spool_ranges = spool
-            .unverified_metrics()?
-            .into_iter()
-            .map(|range| UnverifiedRange::from_evicted_metrics(&watermarks.name, range));
-
-        Ok(Self {
-            outages: OutageView::attribute_losses(spool.outages()?, &losses),
-            unverified: UnverifiedRange::sort_and_dedup(spool_ranges.chain(watermarks.unverified_ranges())),
-            spool_created_at: watermarks.spool_created_ms,
-            gaps: sites.into_gaps(),
-            downtimes: watermarks.downtimes,
-            restarts: or_warn(DatabaseRecoveryHistory::read(dir)).restarts,
-            losses,
-            rejections: collect_rejections(spool.link_reports()?),
-        })
-    }
-
-    pub(super) fn from_status(status: NodeStatus) -> Self {
-        Self {
-            outages: status.outages,
-            gaps: status.gaps,
-            downtimes: status.downtimes,
-            restarts: status.database_restarts,
-            unverified: status.unverified,
-            spool_created_at: status.spool_created_ms,
-            losses: status.losses,
-            rejections: collect_rejections(status.spool.links),
+/// The facts in `status` that were not over before `cutoff`.
+fn stored_facts(status: &NodeStatus, cutoff: WallTime) -> Vec<JsonLine<'_>> {
+    let mut facts = Vec::new();
+    facts.extend(
+        status
+            .outages
+            .iter()
+            .map(|view| (view.outage.drained_ms, JsonLine::Outage(view))),
+    );
+    facts.extend(status.gaps.iter().map(|gap| (gap.closed_at(), JsonLine::Gap(gap))));
+    facts.extend(
+        status
+            .downtimes
+            .iter()
+            .map(|downtime| (Some(downtime.last_ms), JsonLine::Downtime(downtime))),
+    );
+    facts.extend(
+        status
+            .unverified
+            .iter()
+            .map(|range| (Some(range.detected_ms), JsonLine::Unverified(range))),
+    );
+    facts.extend(
+        status
+            .losses
+            .iter()
+            .map(|loss| (Some(loss.ended_ms), JsonLine::Loss(loss))),
+    );
+    for link in &status.spool.links {
+        for refusal in &link.rejections {
+            facts.push((None, JsonLine::Refused(LinkDatabaseRejection { link: &link.name, refusal })));
         }
     }
+    facts.extend(
+        status
+            .database_restarts
+            .iter()
+            .map(|restart| (restart.ended_ms, JsonLine::Restart(restart))),
+    );
 
-    /// Queries the selected node. Falls back to the spool if the node is on this host and does not respond.
-    fn fetch(arguments: &OutagesArguments) -> Result<Self, CliError> {
-        let OutagesArguments { node, topology, url, tls, .. } = arguments;
-        let source = NodeStatusSource::select(url.as_deref(), node.as_deref(), topology, tls)?;
-        let query_error = match source.fetch_status() {
-            Ok(status) => return Ok(Self::from_status(status)),
-            Err(error) => error,
-        };
-
-        let history = match &source.named_dir {
-            Some(dir) => Self::read_from_spool(dir),
-            None if url.is_some() || node.is_some() => return Err(query_error.into()),
-            None => Self::read_from_local_spools(topology),
-        };
-        Ok(history.map_err(|error| anyhow!("{query_error:#}; {error:#}; specify a spool with --dir"))?)
-    }
-
-    /// Reads the spools of the local nodes of `topology`. If there are none, reads the spools in [`STATE_ROOT_DIR`].
-    pub(super) fn read_from_local_spools(topology: &Path) -> anyhow::Result<Self> {
-        let mut spools = Vec::new();
-        if let Ok(mesh) = Topology::load(topology) {
-            spools.extend(find_local_nodes(&mesh).into_iter().map(node_dir));
-            spools.dedup();
-        }
-        if spools.is_empty() {
-            spools = list_default_spool_dirs();
-        }
-        ensure!(!spools.is_empty(), "no readable spool found in {STATE_ROOT_DIR}");
-
-        let mut merged = Self::default();
-        for dir in spools {
-            let history = Self::read_from_spool(&dir)?;
-            merged.outages.extend(history.outages);
-            merged.gaps.extend(history.gaps);
-            merged.downtimes.extend(history.downtimes);
-            merged.restarts.extend(history.restarts);
-            merged.unverified.extend(history.unverified);
-            merged.losses.extend(history.losses);
-            merged.rejections.extend(history.rejections);
-
-            if let Some(created_at) = history.spool_created_at
-                && merged.spool_created_at.is_none_or(|latest| created_at > latest)
-            {
-                merged.spool_created_at = Some(created_at);
-            }
-        }
-
-        merged.outages.sort_by_key(|view| Reverse(view.outage.began_ms));
-        merged.losses.sort_by_key(|loss| Reverse(loss.ended_ms));
-        Ok(merged)
-    }
-
-    /// Removes the events that had ended before `cutoff`.
-    fn remove_events_before(&mut self, cutoff: WallTime) {
-        self.losses.retain(|loss| loss.ended_ms >= cutoff);
-        self.outages
-            .retain(|view| view.outage.drained_ms.is_none_or(|time| time >= cutoff));
-        self.gaps
-            .retain(|gap| gap.closed_at().is_none_or(|time| time >= cutoff));
-        self.downtimes.retain(|downtime| downtime.last_ms >= cutoff);
-        self.unverified.retain(|range| range.detected_ms >= cutoff);
-        self.restarts
-            .retain(|restart| restart.ended_ms.is_none_or(|time| time >= cutoff));
-
-        if self.spool_created_at.is_some_and(|time| time < cutoff) {
-            self.spool_created_at = None;
-        }
-    }
-
-    fn json_entries(&self) -> Vec<OutageHistoryJsonLine<'_>> {
-        let mut entries = Vec::new();
-        entries.extend(self.outages.iter().map(OutageHistoryJsonLine::Outage));
-        entries.extend(self.gaps.iter().map(OutageHistoryJsonLine::Gap));
-        entries.extend(self.downtimes.iter().map(OutageHistoryJsonLine::Downtime));
-        entries.extend(self.unverified.iter().map(OutageHistoryJsonLine::Unverified));
-        entries.extend(self.losses.iter().map(OutageHistoryJsonLine::Loss));
-        entries.extend(self.rejections.iter().map(OutageHistoryJsonLine::Refused));
-        entries.extend(self.restarts.iter().map(OutageHistoryJsonLine::Restart));
-        entries
-    }
-
-    pub(super) fn render(&self, screen: &TerminalCapabilities) -> String {
-        let mut sections = Vec::new();
-
-        if self.outages.is_empty() {
-            sections.push("no link of this node was down or stalled for over 45 s\n".to_owned());
-        } else {
-            let headings =
-                ["LINK", "OUTAGE (UTC)", "LASTED", "WAITED", "DRAINED", "LOST", "STATE", "LAST ERROR"];
-            let rows: Vec<_> = self.outages.iter().map(outage_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        if !self.restarts.is_empty() {
-            let headings = ["CONTACT LOST WITH", "DELIVERIES AT RISK (UTC)", "STATE", "WHY"];
-            let rows: Vec<_> = self.restarts.iter().map(restart_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        if !self.downtimes.is_empty() {
-            let headings = ["AGENT", "NOT RUNNING (UTC)", "LASTED"];
-            let rows: Vec<_> = self.downtimes.iter().map(downtime_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        let (permanent_gaps, delays): (Vec<_>, Vec<_>) =
-            self.gaps.iter().partition(|gap| gap.resumed_ms.is_some());
-        if !permanent_gaps.is_empty() {
-            let headings = ["ORIGIN", "DATABASE", "PERMANENT GAP (UTC)", "WHY"];
-            let rows: Vec<_> = permanent_gaps.into_iter().map(permanent_gap_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        if !delays.is_empty() {
-            let headings = ["ORIGIN", "DATABASE", "METRICS CAME LATE (UTC)", "FILLED"];
-            let rows: Vec<_> = delays.into_iter().map(gap_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        if self.losses.is_empty() {
-            let since = self
-                .spool_created_at
-                .map(|time| format!(" since this spool was created at {} UTC", format_date_time(time)));
-            let mut text = format!("Packetboat dropped no metrics{}", since.unwrap_or_default());
-            if self
-                .restarts
-                .iter()
-                .any(|restart| restart.state != RestartRecoveryState::Replayed)
-            {
-                text += ", but the database may lack the deliveries that are listed above and not replayed";
-            }
-            sections.push(screen.format_prose(&text));
-        } else {
-            let headings = ["LINK", "METRICS ACCEPTED AT (UTC)", "LOST", "DROPPED AT (UTC)", "WHY"];
-            let rows: Vec<_> = self.losses.iter().map(loss_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        if !self.rejections.is_empty() {
-            let headings = ["LINK", "HOLE IN THE DATABASE (UTC)", "SITE", "SET ASIDE", "REFUSED AS"];
-            let rows: Vec<_> = self.rejections.iter().map(rejection_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        if !self.unverified.is_empty() {
-            let headings = ["AGENT", "UNVERIFIED METRICS ACCEPTED AT (UTC)", "WHY"];
-            let rows: Vec<_> = self.unverified.iter().map(unverified_row).collect();
-            sections.push(screen.format_table(&headings, &rows));
-        }
-
-        sections.join(&screen.section_divider())
-    }
+    facts.retain(|(closed_at, _)| closed_at.is_none_or(|time| time >= cutoff));
+    facts.into_iter().map(|(_, line)| line).collect()
 }
 
-fn outage_row(OutageView { outage, lost_lines }: &OutageView) -> Vec<TableCell> {
-    let began_at = outage.began_ms;
-    let duration = outage
-        .ended_ms
-        .map(|ended_at| RoundedDuration(ended_at.since(began_at)).to_string());
-    let period = match outage.ended_ms {
-        Some(ended_at) => format_time_range(began_at, ended_at, ""),
-        None => format!("since {}", format_date_time(began_at)),
+/// The table of the incidents since `cutoff`, and the sentence that sums them up.
+pub(super) fn render_history(
+    history: &IncidentHistory,
+    cutoff: WallTime,
+    screen: &TerminalCapabilities,
+) -> String {
+    let incidents = history.incidents_since(cutoff);
+    let summary = screen.format_prose(&EscapedLine(history.summarize(&incidents, cutoff)).to_string());
+    if incidents.is_empty() {
+        return summary;
+    }
+
+    let headings = ["BEGAN (UTC)", "ENDED", "FILLED", "LOST", "SITES", "CAUSE"];
+    let rows: Vec<_> = incidents.iter().map(incident_row).collect();
+    screen.format_table(&headings, &rows) + &screen.section_divider() + &summary
+}
+
+fn incident_row(incident: &Incident) -> Vec<TableCell> {
+    let date = format_date(incident.first_ms);
+    let time_cell = |time: Option<WallTime>| match time {
+        Some(time) => TableCell::text(format_second(time, &date)),
+        None if incident.is_over => TableCell::text("-"),
+        None => TableCell::text("not yet").with_tone(TerminalTextStyle::Warning),
     };
-    let drained_at = outage
-        .drained_ms
-        .map(|drained_at| format_time_range(drained_at, drained_at, &format_date(began_at)));
-    let lines = |lines: i64| format_thousands(lines.max(0).unsigned_abs());
-    let lost_tone = if *lost_lines > 0 {
+    let lost_tone = if incident.lost_metrics > 0 {
         TerminalTextStyle::Bad
-    } else {
-        TerminalTextStyle::Plain
-    };
-
-    vec![
-        TableCell::text(if outage.link.is_empty() {
-            "(producers)"
-        } else {
-            &outage.link
-        }),
-        TableCell::text(period),
-        TableCell::number(duration.unwrap_or_default()),
-        TableCell::number(lines(outage.waited_lines)),
-        TableCell::number(drained_at.unwrap_or_else(|| "not yet".to_owned())),
-        TableCell::number(lines(*lost_lines)).with_tone(lost_tone),
-        TableCell::text(&outage.state),
-        TableCell::text(outage.error.as_deref().unwrap_or_default()),
-    ]
-}
-
-fn downtime_row(AgentDowntime { node, first_ms, last_ms }: &AgentDowntime) -> Vec<TableCell> {
-    vec![
-        TableCell::text(node),
-        TableCell::text(format_time_range(*first_ms, *last_ms, "")),
-        TableCell::number(RoundedDuration(last_ms.since(*first_ms)).to_string()),
-    ]
-}
-
-fn permanent_gap_row(gap: &DeliveryGap) -> Vec<TableCell> {
-    vec![
-        TableCell::text(&gap.origin),
-        TableCell::text(&gap.database),
-        TableCell::text(format_time_range(gap.first_ms, gap.last_ms, ""))
-            .with_tone(TerminalTextStyle::Warning),
-        TableCell::text(gap.describe_permanent_cause()),
-    ]
-}
-
-fn gap_row(
-    DeliveryGap { origin, database, first_ms, last_ms, filled_ms, .. }: &DeliveryGap,
-) -> Vec<TableCell> {
-    let filled_at = match *filled_ms {
-        Some(filled_at) => {
-            TableCell::number(format_time_range(filled_at, filled_at, &format_date(*first_ms)))
-        }
-        None => TableCell::number("not yet").with_tone(TerminalTextStyle::Warning),
-    };
-    vec![
-        TableCell::text(origin),
-        TableCell::text(database),
-        TableCell::text(format_time_range(*first_ms, *last_ms, "")),
-        filled_at,
-    ]
-}
-
-fn restart_row(restart: &GraphiteRestartRecord) -> Vec<TableCell> {
-    let tone = if restart.state == RestartRecoveryState::Replayed {
-        TerminalTextStyle::Plain
-    } else {
+    } else if incident.is_unverified {
         TerminalTextStyle::Warning
+    } else {
+        TerminalTextStyle::Plain
     };
-    let mut explanation = restart.cause.describe().to_owned();
-    if let Some(reason) = &restart.reason {
-        explanation += &format!("; {reason}");
-    }
 
     vec![
-        TableCell::text(&restart.server),
-        TableCell::text(format_time_range(restart.first_ms, restart.last_ms, "")),
-        TableCell::text(restart.state).with_tone(tone),
-        TableCell::text(explanation),
-    ]
-}
-
-fn unverified_row(range: &UnverifiedRange) -> Vec<TableCell> {
-    vec![
-        TableCell::text(&range.node),
-        TableCell::text(format_unverified_range(range, "")).with_tone(TerminalTextStyle::Warning),
-        TableCell::text(range.describe()),
-    ]
-}
-
-fn rejection_row(
-    LinkDatabaseRejection { link, refusal: rejection }: &LinkDatabaseRejection,
-) -> Vec<TableCell> {
-    vec![
-        TableCell::text(link),
-        TableCell::text(format_time_range(rejection.first_ms, rejection.last_ms, "")),
-        TableCell::text(&rejection.site),
-        TableCell::number(format_thousands(rejection.lines.unsigned_abs())).with_tone(TerminalTextStyle::Bad),
-        TableCell::text(&rejection.reason),
-    ]
-}
-
-fn loss_row(loss: &LossEntry) -> Vec<TableCell> {
-    let link = if loss.link.is_empty() { "-" } else { &loss.link };
-    let cause = loss_cause(loss);
-    vec![
-        TableCell::text(link),
-        TableCell::text(format_accepted_range(loss, "")),
-        TableCell::number(format_lost_count(loss)),
-        TableCell::text(format_loss_start(loss)),
-        TableCell::text(cause),
+        TableCell::text(format_second(incident.first_ms, "")),
+        time_cell(incident.last_ms),
+        time_cell(incident.filled_ms),
+        TableCell::number(&incident.lost).with_tone(lost_tone),
+        TableCell::text(match incident.sites.len() {
+            0..=2 => format_name_list(&incident.sites),
+            count => format!("{count} sites"),
+        }),
+        TableCell::text(&incident.text),
     ]
 }
 
 #[cfg(test)]
 mod tests {
-    use forwarder::WallTime;
-    use spool::Outage;
+    use serde_json::json;
 
     use super::*;
 
     #[test]
-    fn outages_are_listed_with_what_waited_and_what_was_lost() {
-        let began_ms = 1_797_490_920_000;
-        let hour_ms = 3_600_000;
-        let outage = Outage {
-            link: "eu".to_owned(),
-            state: "down".to_owned(),
-            error: Some("Connection refused".to_owned()),
-            began_ms,
-            ended_ms: Some(began_ms + 2 * hour_ms),
-            drained_ms: Some(began_ms + 3 * hour_ms),
-            waited_lines: 3_100_000,
-        };
-        let stalled = Outage {
-            state: "stalled".to_owned(),
-            error: None,
-            ended_ms: None,
-            drained_ms: None,
-            ..outage.clone()
-        };
+    fn an_outage_is_listed_with_what_waited_and_what_was_lost() {
+        let at_hour = |hour: i64| 1_797_490_920_000 + hour * 3_600_000;
+        let status = json!({
+            "name": "us", "now_ms": at_hour(30), "spool_created_ms": at_hour(-1),
+            "outages": [
+                { "link": "eu", "state": "stalled", "began_ms": at_hour(29), "waited_lines": 7 },
+                {
+                    "link": "eu", "state": "down", "error": "Connection refused", "waited_lines": 3_100_000,
+                    "began_ms": at_hour(0), "ended_ms": at_hour(2), "drained_ms": at_hour(3),
+                },
+            ],
+            "losses": [{
+                "link": "eu", "reason": "expired", "began_ms": at_hour(1), "ended_ms": at_hour(2), "batches": 1,
+                "lines": 367_095, "accepted_first_ms": at_hour(0), "accepted_last_ms": at_hour(1),
+            }],
+        });
+        let history = IncidentHistory::for_nodes(&[serde_json::from_value(status).unwrap()]);
 
-        let gap = DeliveryGap {
-            origin: "us".to_owned(),
-            database: "graphite:2003".to_owned(),
-            first_ms: WallTime(outage.began_ms),
-            last_ms: WallTime(outage.ended_ms.unwrap()),
-            filled_ms: outage.drained_ms.map(WallTime),
-            ..DeliveryGap::default()
-        };
-        let permanent_gap = DeliveryGap {
-            origin: "dmz".to_owned(),
-            filled_ms: None,
-            resumed_ms: gap.filled_ms,
-            downtime_seconds: 360,
-            ..gap.clone()
-        };
-        assert!(
-            serde_json::json!(OutageHistoryJsonLine::Gap(&gap))["hole"].is_object(),
-            "a released JSON key"
-        );
+        insta::assert_snapshot!(render_history(&history, WallTime::MIN, &TerminalCapabilities::default()), @r"
+        BEGAN (UTC)          ENDED     FILLED       LOST  SITES  CAUSE
+        2026-12-18 12:02:00  not yet   not yet   nothing  us     link eu of us is stalled
+        2026-12-17 07:02:00  09:02:00  10:02:00  367,095  us     link eu of us was down: Connection refused; peak backlog 3,100,000 metrics; link eu of us lost metrics of 07:02 to 08:02 UTC: older than the link's max_age
 
-        let outages = [(stalled, 0), (outage, 367_095)];
-        let outages =
-            outages.map(|(outage, lost_lines)| OutageView { outage: outage.map_times(WallTime), lost_lines });
-        let history = OutageHistory {
-            outages: outages.into(),
-            gaps: vec![gap, permanent_gap],
-            ..OutageHistory::default()
-        };
-
-        insta::assert_snapshot!(history.render(&TerminalCapabilities::default()), @r"
-        LINK  OUTAGE (UTC)               LASTED     WAITED  DRAINED     LOST  STATE    LAST ERROR
-        eu    since 2026-12-17 07:02             3,100,000  not yet        0  stalled
-        eu    2026-12-17 07:02 to 09:02      2h  3,100,000    10:02  367,095  down     Connection refused
-
-        ORIGIN  DATABASE       PERMANENT GAP (UTC)        WHY
-        dmz     graphite:2003  2026-12-17 07:02 to 09:02  the agent was down for 6m; the rest came late
-
-        ORIGIN  DATABASE       METRICS CAME LATE (UTC)    FILLED
-        us      graphite:2003  2026-12-17 07:02 to 09:02   10:02
-
-        Packetboat dropped no metrics
+        Since 2026-12-17 06:02 UTC, us has recorded 2 incidents (1 not over yet), and 367,095 metrics were lost.
         ");
     }
 
@@ -518,16 +351,16 @@ mod tests {
 
         let snapshot = read_snapshot("outages");
         let entries = [
-            OutageHistoryJsonLine::Outage(&deserialize(&snapshot[0]["outage"])),
-            OutageHistoryJsonLine::Gap(&deserialize(&snapshot[1]["hole"])),
-            OutageHistoryJsonLine::Loss(&deserialize(&snapshot[2]["loss"])),
-            OutageHistoryJsonLine::Refused(&LinkDatabaseRejection {
-                link: "eu".to_owned(),
-                refusal: deserialize(&snapshot[3]["refused"]),
+            JsonLine::Outage(&deserialize(&snapshot[0]["outage"])),
+            JsonLine::Gap(&deserialize(&snapshot[1]["hole"])),
+            JsonLine::Loss(&deserialize(&snapshot[2]["loss"])),
+            JsonLine::Refused(LinkDatabaseRejection {
+                link: "eu",
+                refusal: &deserialize(&snapshot[3]["refused"]),
             }),
-            OutageHistoryJsonLine::Unverified(&deserialize(&snapshot[4]["unverified"])),
-            OutageHistoryJsonLine::Restart(&deserialize(&snapshot[5]["database_restart"])),
-            OutageHistoryJsonLine::Downtime(&deserialize(&snapshot[6]["downtime"])),
+            JsonLine::Unverified(&deserialize(&snapshot[4]["unverified"])),
+            JsonLine::Restart(&deserialize(&snapshot[5]["database_restart"])),
+            JsonLine::Downtime(&deserialize(&snapshot[6]["downtime"])),
         ];
 
         assert_eq!(serde_json::json!(entries), snapshot);

@@ -199,7 +199,7 @@ fn fetch_mesh_status(arguments: &StatusArguments) -> Result<MeshStatus, CliError
     let client = NodeQueryOptions { timeouts, url_overrides: &url_overrides, tls: &arguments.tls }
         .build_client(&mesh, &roster.members);
 
-    let mut responses = SurveyResults::new(&roster);
+    let mut responses = SurveyResults::new(&roster, Clock::system().now());
     let mut nodes = BTreeMap::new();
     let on_status = |status: NodeStatus| {
         if arguments.json {

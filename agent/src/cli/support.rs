@@ -10,15 +10,17 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use forwarder::Clock;
+use forwarder::WallTime;
 use metrics::RELEASE;
 use serde_json::Value;
 use status::NodeStatus;
+use status::incidents::IncidentHistory;
 use status::losses::format_date_time;
 use topology::Topology;
 use topology::redact::{self, Redactor};
 
 use crate::cli::escape::EscapedLine;
-use crate::cli::outages::OutageHistory;
+use crate::cli::outages::{read_local_spools, render_history};
 use crate::cli::status::node_page::render_node_status;
 use crate::cli::status::screen::TerminalCapabilities;
 use crate::cli::status::source::NodeStatusSource;
@@ -137,13 +139,13 @@ fn render_outages(
     topology: &Path,
     redactor: &Redactor,
 ) -> Result<String> {
-    let history = match (status, &source.named_dir) {
-        (Some(status), _) => OutageHistory::from_status(status),
-        (None, Some(dir)) => OutageHistory::read_from_spool(dir)?,
-        (None, None) => OutageHistory::read_from_local_spools(topology)?,
+    let statuses = match status {
+        Some(status) => vec![status],
+        None => read_local_spools(source, topology)?,
     };
 
-    let page = history.render(&TerminalCapabilities::default());
+    let history = IncidentHistory::for_nodes(&statuses);
+    let page = render_history(&history, WallTime::MIN, &TerminalCapabilities::default());
     Ok(page
         .lines()
         .map(|line| redactor.redact_message(line) + "\n")

@@ -1,4 +1,4 @@
-//! Detects an agent's own downtime, from the modification time of a file that it touches while it runs.
+//! Detects a node's own downtime, from the modification time of a file that it touches while it runs.
 //!
 //! The file is empty and never synced, so it needs no free space and delays no commit. After a power failure its time
 //! may be too early, which only lengthens the recorded downtime.
@@ -17,7 +17,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// A shorter interruption is an ordinary restart.
 const MIN_DOWNTIME: Duration = Duration::from_secs(30);
 
-/// Records the time since an agent last ran in the spool directory `dir`, and returns when that was. Call this before the
+/// Records the time since the node last ran in the spool directory `dir`, and returns when that was. Call this before the
 /// first watermark is sent.
 pub(crate) async fn record_downtime_before_start(
     dir: &Path,
@@ -48,7 +48,7 @@ fn record_if_downtime(period: TimeRange, tracker: &WatermarkTracker) {
     let duration = period.last.since(period.first);
     if duration >= MIN_DOWNTIME {
         tracing::info!(
-            "the agent was not running for {}, and accepted no metrics in that time",
+            "the node was not running for {}, and accepted no metrics in that time",
             RoundedDuration(duration)
         );
         tracker.record_own_downtime(period);

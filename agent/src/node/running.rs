@@ -150,10 +150,7 @@ impl RunningNode {
             self.monitor.restore_site_history(saved_watermarks.sites.clone());
         }
 
-        let mut stopped_at = None;
-        if self.setup.is_agent() {
-            stopped_at = heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;
-        }
+        let stopped_at = heartbeat::record_downtime_before_start(&dir, &watermarks, clock.now()).await;
 
         replays.reconfigure(self.setup.replay_plan.clone(), clock.now());
         let network = Arc::clone(&self.environment.graphite);
@@ -170,9 +167,7 @@ impl RunningNode {
         let mut guard = HoldExpiryGuard::new(replays.clone(), acks, spool.clone());
         guard.update(clock.now()).await?;
         tasks.spawn_cancellable("the hold expiry guard", guard.run(clock.clone()));
-        if self.setup.is_agent() {
-            tasks.spawn("the heartbeat", |stop| heartbeat::run(dir.clone(), watermarks, clock.clone(), stop));
-        }
+        tasks.spawn("the heartbeat", |stop| heartbeat::run(dir.clone(), watermarks, clock.clone(), stop));
 
         tasks.spawn_cancellable("replays", replays.clone().run(spool, network, clock));
         tasks.spawn("saving the replays", |stop| replays.save_until_stopped(dir, stop));

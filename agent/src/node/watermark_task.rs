@@ -47,6 +47,10 @@ impl WatermarkTask {
 
     /// Advances the watermarks, and reports them to the monitor.
     pub(crate) async fn update(&mut self) {
+        if let Some(record) = self.monitor.take_own_record() {
+            self.watermark_tracker.set_own_record(record);
+        }
+
         self.is_drained = self.check_if_drained().await;
         let arrivals = self
             .updater

@@ -35,6 +35,9 @@ pub struct SpoolEstimate {
     /// The time until the agent blocks its producers or drops metrics. 0 once that time has passed, and `None` if it
     /// received no metrics.
     pub full_seconds: Option<u64>,
+    /// Whether compaction will extend that time.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_minimum: bool,
     /// The limit that the agent reaches then.
     #[serde(skip_serializing_if = "BacklogLimit::is_spool")]
     pub(crate) limit: BacklogLimit,
@@ -56,6 +59,7 @@ impl SpoolEstimate {
                 && outlook.full_seconds.unwrap_or(u64::MAX) < estimate.full_seconds.unwrap_or(u64::MAX)
             {
                 estimate.full_seconds = outlook.full_seconds;
+                estimate.is_minimum = outlook.is_minimum;
                 estimate.limit = outlook.limit;
             }
         }

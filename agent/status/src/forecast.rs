@@ -10,9 +10,11 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use delivery::BacklogOutlook;
+use forwarder::connect::PathTraffic;
 use forwarder::{ClockReading, SteadyTime, WallTime};
 use spool::{DropReason, SpoolLinkReport, SpoolReport};
 
+use crate::network::LinkTrafficView;
 pub(crate) use capacity::{ORDINARY_OUTAGE, SpoolCapacity};
 pub(crate) use link::LinkProgress;
 use link::LinkRates;
@@ -162,6 +164,17 @@ impl SpoolForecast {
     /// Seconds until the backlog of `link` is drained; infinite if it is not shrinking.
     pub(crate) fn drain_seconds(&self, link: &str) -> f64 {
         self.links.get(link).map_or(0.0, LinkRates::drain_seconds)
+    }
+
+    /// Adds the recent rates of `link` to its `totals`.
+    pub(crate) fn traffic(&self, link: &str, totals: PathTraffic) -> Option<LinkTrafficView> {
+        let rates = self.links.get(link).filter(|_| totals.sent_bytes > 0)?;
+        Some(LinkTrafficView {
+            sent_bytes: totals.sent_bytes,
+            received_bytes: totals.received_bytes,
+            sent_bytes_per_second: rates.sent_bytes.rate(),
+            received_bytes_per_second: rates.received_bytes.rate(),
+        })
     }
 
     /// Lines confirmed per second on `link`.

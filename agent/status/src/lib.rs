@@ -5,7 +5,6 @@
 //! the web UI display it. [`survey`] combines the status of all nodes.
 
 pub(crate) mod estimates;
-mod events;
 pub(crate) mod forecast;
 #[cfg(test)]
 mod formats;
@@ -15,9 +14,11 @@ pub mod fuzz;
 mod gauges;
 pub(crate) mod health;
 mod history;
+pub mod incidents;
 pub mod inputs;
 pub mod losses;
 pub mod monitor;
+mod names;
 mod network;
 pub mod next_hop;
 pub(crate) mod outages;
@@ -36,13 +37,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use access::clients::client_errors::ClientErrorView;
-use access::clients::producers::ProducerView;
+use access::clients::producers::{NanProducerView, ProducerView};
 use access::clients::send_pattern::AnomalousProducer;
 use access::users::UserWithUnusableHashFile;
 use delivery::peers::PeerClockView;
 use delivery::{
-    AcksView, AgentDowntime, CarbonDropStatus, GraphiteRestartRecord, ReplayRequestProgress,
-    ShortReplayWindow, UnverifiedRange,
+    AcksView, AgentDowntime, CarbonDropStatus, ClockOffsets, GraphiteRestartRecord, NodeRecord,
+    ReplayRequestProgress, ShortReplayWindow, UnverifiedRange,
 };
 use forwarder::link_error::LinkErrorCause;
 use forwarder::pace::CatchUpLimit;
@@ -56,7 +57,7 @@ use crate::estimates::SpoolEstimate;
 use crate::forecast::SpoolForecast;
 use crate::health::PeerHealthReport;
 use crate::inputs::InputActivityView;
-use crate::network::NetworkPathView;
+use crate::network::{LinkTrafficView, NetworkPathView};
 use crate::next_hop::{NextHopCertificate, NextHopDetails};
 use crate::peers::PeerView;
 use crate::problems::StatusProblem;
@@ -120,6 +121,12 @@ pub struct NodeStatus {
     pub downtimes: Vec<AgentDowntime>,
     /// The ranges in which metrics from other nodes may be missing, newest first.
     pub unverified: Vec<UnverifiedRange>,
+    /// The outages and losses that the agents upstream have reported, by agent.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub records: BTreeMap<String, NodeRecord>,
+    /// How far the skewed clocks among those agents are ahead of this node's.
+    #[serde(rename = "origin_clocks_ms", skip_serializing_if = "BTreeMap::is_empty")]
+    pub origin_clocks: ClockOffsets,
     /// The names under which several agents are sending to this node.
     pub duplicate_agents: Vec<String>,
     /// The restarts of the Graphite servers that the node writes to, newest first.
@@ -152,6 +159,9 @@ pub struct NodeStatus {
     pub inputs: Vec<InputActivityView>,
     /// The top producers of the last few minutes, largest first.
     pub producers: Vec<ProducerView>,
+    /// The producers that have recently sent the value NaN, most recent first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nan_producers: Vec<NanProducerView>,
     /// The producers that have stopped sending or have skewed timestamps, most recent first.
     #[serde(rename = "odd_producers")]
     pub anomalous_producers: Vec<AnomalousProducer>,
@@ -294,6 +304,9 @@ pub struct LinkStatusView {
     /// The quality of the network path, if it has been measured recently.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<NetworkPathView>,
+    /// The bytes that the link has exchanged with its next hops. `None` if the kernel has counted none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traffic: Option<LinkTrafficView>,
     /// The latest error message.
     pub last_error: Option<String>,
     /// The cause of `last_error`, unless the link has recovered from it. Only used locally, to choose a remedy.
@@ -478,6 +491,7 @@ impl LinkStatusView {
             // The pace allows more than the ingest rate, so it does not explain a backlog that grows.
             is_paced: status.catch_up.is_holding_back && growth_per_second == 0.0,
             network,
+            traffic: forecast.traffic(watch.name(), status.traffic),
             last_error: status.last_error,
             error_cause: status.fault,
             has_other_broker: status.has_other_broker,

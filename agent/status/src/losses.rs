@@ -90,15 +90,6 @@ pub fn format_accepted_range(loss: &LossEntry, today: &str) -> String {
     format_time_range(loss.accepted_first_ms, loss.accepted_last_ms, today)
 }
 
-/// When the first of the lost metrics were dropped, in UTC.
-pub fn format_loss_start(loss: &LossEntry) -> String {
-    if loss.began_ms == WallTime::EPOCH {
-        UNKNOWN.to_owned()
-    } else {
-        format_date_time(loss.began_ms)
-    }
-}
-
 /// Formats a time range in UTC, omitting the date if it is `today`.
 pub fn format_time_range(first: WallTime, last: WallTime, today: &str) -> String {
     let format_after = |time: WallTime, known_date: &str| {
@@ -131,6 +122,15 @@ pub fn format_date(time: WallTime) -> String {
 /// Formats a timestamp in UTC, to the minute: `2026-12-17 07:02`.
 pub fn format_date_time(time: WallTime) -> String {
     to_timestamp(time).strftime("%F %R").to_string()
+}
+
+/// Formats a timestamp in UTC to the second, omitting the date if it is `today`.
+pub fn format_second(time: WallTime, today: &str) -> String {
+    if time == WallTime::EPOCH {
+        return UNKNOWN.to_owned();
+    }
+    let format = if format_date(time) == today { "%T" } else { "%F %T" };
+    to_timestamp(time).strftime(format).to_string()
 }
 
 /// A corrupt file may have any time, so it is clamped to those that can be formatted.

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use access::clients::ClientLimiter;
 use access::users::UserDirectory;
-use delivery::ReadOnlyDelivery;
 use delivery::peers::{PeerTracker, RecentClockLag};
+use delivery::{NodeRecord, ReadOnlyDelivery};
 use forwarder::connect::TlsEndpoint;
 use forwarder::stomp::DRAINED_MESSAGE;
 use forwarder::{Clock, ClockReading, LinkState, LinkWatch, SteadyTime, WallTime};
@@ -80,6 +80,8 @@ struct NodeMonitorState {
     problem_log: ProblemLogger,
     /// When the agent last rejected metrics because it was draining or full.
     last_rejected_at: Option<SteadyTime>,
+    /// The latest record of this node, until the next watermark update takes it.
+    own_record: Option<NodeRecord>,
     health_reporter: HealthReportScheduler,
     /// The nodes that the latest survey has lost, and when that survey ran.
     lost_nodes: Option<(BTreeMap<String, WallTime>, SteadyTime)>,

@@ -1,4 +1,4 @@
-//! The quality of a link's network path, as the kernel measures it.
+//! The quality and the traffic of a link's network path, as the kernel measures them.
 
 use std::time::Duration;
 
@@ -25,6 +25,20 @@ pub struct NetworkPathView {
     /// Whether the network has recently stopped carrying the link's packets. Only used locally.
     #[serde(skip)]
     pub(crate) is_blocked: bool,
+}
+
+/// The traffic of a link in `/status.json`, including TCP/IP headers and retransmissions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkTrafficView {
+    /// The total since the link started.
+    pub sent_bytes: u64,
+    /// The same total for the other direction.
+    pub received_bytes: u64,
+    /// The rate in the last minute.
+    pub sent_bytes_per_second: f64,
+    /// The same rate for the other direction.
+    pub received_bytes_per_second: f64,
 }
 
 impl NetworkPathView {

@@ -52,6 +52,7 @@ pub(crate) struct OutageTracker {
     open: Vec<OpenOutage>,
     /// When this process first observed each ongoing failure or lag.
     failing_since: HashMap<OutageKey, SteadyTime>,
+    started_at: SteadyTime,
 }
 
 #[derive(Debug)]
@@ -72,7 +73,11 @@ impl OutageTracker {
             open.push(OpenOutage { outage, persisted_at: None });
         }
 
-        Self { open, failing_since: HashMap::new() }
+        Self {
+            open,
+            failing_since: HashMap::new(),
+            started_at: now.steady(),
+        }
     }
 
     /// Records the state of all links at `now`. Returns the outages to persist: either all open outages, or none.
@@ -194,8 +199,10 @@ impl OutageTracker {
         }
 
         let failing_since = *self.failing_since.entry(key).or_insert(now.steady());
-        if now.steady().since(failing_since) >= RECONNECT_GRACE_PERIOD {
-            outage.began_ms = start.map_or(failing_since, |start| now.to_steady(start));
+        outage.began_ms = start.map_or(failing_since, |start| now.to_steady(start));
+
+        // After a restart, a link counts as down since its last receipt, although it has not failed.
+        if now.steady().since(outage.began_ms.max(self.started_at)) >= RECONNECT_GRACE_PERIOD {
             self.open.push(OpenOutage { outage, persisted_at: None });
         }
     }
@@ -450,6 +457,18 @@ mod tests {
         fixture.run_in_state(300..301, "up", 0, None);
         assert_eq!(fixture.outages(), [(100, Some(300), Some(300), 7)]);
         assert_eq!(fixture.stored_outages[0].state, "down");
+    }
+
+    #[test]
+    fn a_silent_outage_counts_from_the_last_receipt() {
+        let mut fixture = OutageFixture::new();
+        fixture.run_in_state(0..135, "up", 7, Some(100));
+
+        fixture.link.state = LinkState::Down;
+        fixture.link.since_ms = clock_at_second(100).wall;
+        fixture.run_in_state(135..140, "down", 7, Some(100));
+        fixture.run_in_state(140..141, "up", 0, None);
+        assert_eq!(fixture.outages(), [(100, Some(140), Some(140), 7)]);
     }
 
     #[test]

@@ -39,37 +39,62 @@ pub struct PeerView {
 #[derive(Debug, Default)]
 pub(crate) struct PeerMonitor {
     peers: BTreeMap<String, MonitoredPeer>,
+    /// The peers of the previous process, until an update has their records.
+    saved_peers: BTreeMap<String, SavedPeer>,
     updated_at: SteadyTime,
+}
+
+/// What a node remembers about a peer across restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SavedPeer {
+    last_seen_ms: WallTime,
+    silence_seconds: u64,
 }
 
 #[derive(Debug)]
 struct MonitoredPeer {
     record: PeerRecord,
+    /// Unlike the time in `record`, this may be before the start of the process.
+    seen_at: SteadyTime,
     silence: SilenceTimer,
     /// The health report in `record`, if it is valid.
     health: Option<PeerHealthReport>,
 }
 
 impl PeerMonitor {
+    pub(crate) fn from_saved(saved_peers: BTreeMap<String, SavedPeer>) -> Self {
+        Self { saved_peers, ..Self::default() }
+    }
+
     /// Takes the latest `records` of the peers of `node`, and advances their silence timers.
     pub(crate) fn update(
         &mut self,
         node: &str,
         records: BTreeMap<String, PeerRecord>,
         outages: &LocalOutages,
-        now: SteadyTime,
+        reading: ClockReading,
     ) {
+        let now = reading.steady();
         let mut previous_peers = std::mem::take(&mut self.peers);
         for (name, record) in records {
             let mut peer = MonitoredPeer {
+                seen_at: record.seen_at,
                 record,
                 silence: SilenceTimer::new(PEER_SILENCE_TIMEOUT, Duration::ZERO),
                 health: None,
             };
             let mut silent_since = peer.record.seen_at;
 
+            if let Some(saved) = self.saved_peers.remove(&name)
+                && peer.record.sent_at.is_none()
+            {
+                peer.seen_at = reading.to_steady(saved.last_seen_ms.min(reading.wall));
+                peer.silence =
+                    SilenceTimer::new(PEER_SILENCE_TIMEOUT, Duration::from_secs(saved.silence_seconds));
+            }
             if let Some(previous) = previous_peers.remove(&name) {
                 if previous.record.seen_at == peer.record.seen_at {
+                    peer.seen_at = previous.seen_at;
                     peer.silence = previous.silence;
                     silent_since = self.updated_at;
                 }
@@ -89,10 +114,21 @@ impl PeerMonitor {
         self.updated_at = self.updated_at.max(now);
     }
 
+    /// The peers that connect directly, by name.
+    pub(crate) fn to_saved(&self, now: ClockReading) -> BTreeMap<String, SavedPeer> {
+        let mut saved_peers = BTreeMap::new();
+        for (name, peer) in self.peers.iter().filter(|(_, peer)| !peer.record.is_indirect) {
+            let silence_seconds = peer.silence.elapsed().as_secs();
+            saved_peers
+                .insert(name.clone(), SavedPeer { last_seen_ms: now.to_wall(peer.seen_at), silence_seconds });
+        }
+        saved_peers
+    }
+
     pub(crate) fn views(&self, now: ClockReading) -> Vec<PeerView> {
         let mut views = Vec::new();
-        for (name, MonitoredPeer { record, silence, .. }) in &self.peers {
-            let last_seen_ms = now.to_wall(record.seen_at);
+        for (name, MonitoredPeer { record, seen_at, silence, .. }) in &self.peers {
+            let last_seen_ms = now.to_wall(*seen_at);
             let is_silent = record.sends_self_metrics && silence.has_expired();
             let backlog = record.backlog;
 
@@ -106,7 +142,7 @@ impl PeerMonitor {
                     .filter(|backlog| backlog.lines > 0)
                     .map(|backlog| backlog.oldest),
                 is_indirect: record.is_indirect,
-                is_excused: !record.is_indirect && silence.excuses(now.steady().since(record.seen_at)),
+                is_excused: !record.is_indirect && silence.excuses(now.steady().since(*seen_at)),
             });
         }
         views
@@ -169,7 +205,7 @@ mod tests {
             for _ in 0..duration.as_secs() {
                 self.now.wall = self.now.wall + SECOND;
                 self.monitor
-                    .update("eu", self.tracker.records(), &self.outages, self.now.steady());
+                    .update("eu", self.tracker.records(), &self.outages, self.now);
             }
 
             let mut views = self.monitor.views(self.now);
@@ -188,6 +224,21 @@ mod tests {
         node.tracker.on_direct_batch("dmz", SenderStatus::default(), node.now);
         assert_eq!(node.run(PEER_SILENCE_TIMEOUT - SECOND).silent_since_ms, None);
         assert_eq!(node.run(SECOND).silent_since_ms, Some(seen_at));
+    }
+
+    #[test]
+    fn a_silence_continues_after_a_restart() {
+        let mut node = TestNode::new();
+        node.run(PEER_SILENCE_TIMEOUT);
+        let saved_peers = node.monitor.to_saved(node.now);
+
+        node.tracker = PeerTracker::empty();
+        node.monitor = PeerMonitor::from_saved(saved_peers);
+        node.reload("standby");
+        assert_eq!(node.run(SECOND).silent_since_ms, Some(START));
+
+        node.tracker.on_direct_batch("dmz", SenderStatus::default(), node.now);
+        assert_eq!(node.run(SECOND).silent_since_ms, None);
     }
 
     #[test]

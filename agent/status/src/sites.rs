@@ -24,6 +24,8 @@ pub(crate) use self::progress::{ReplayActivity, STALL_TIMEOUT};
 pub(crate) use self::rating::WriterFacts;
 use self::rating::{SiteFacts, rate_site};
 pub use self::rating::{SiteWatermarkStatus, WatermarkView, WriterDelay};
+use crate::NodeKind;
+use crate::peers::SavedPeer;
 use crate::silence::LocalOutages;
 
 /// The progress and the gaps of all sites.
@@ -42,6 +44,12 @@ pub struct SavedSiteHistory {
     /// The running stall timers, by origin.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     stall_seconds: BTreeMap<String, u64>,
+    /// The role of the node that has saved this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<NodeKind>,
+    /// By name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) peers: BTreeMap<String, SavedPeer>,
 }
 
 impl SavedSiteHistory {
@@ -63,6 +71,7 @@ impl SiteMonitor {
         SavedSiteHistory {
             holes: self.gaps.to_vec(),
             stall_seconds: self.progress.stall_seconds(),
+            ..SavedSiteHistory::default()
         }
     }
 

@@ -170,7 +170,7 @@ impl MeshSurveyor {
             .filter(|member| member.name != self.node_name)
             .collect();
         self.history.sort_by_query_priority(&mut other_members);
-        let mut results = SurveyResults::new(&self.roster);
+        let mut results = SurveyResults::new(&self.roster, self.clock.now());
 
         let query_self = async {
             match timeout(STATUS_TIMEOUTS.response, own_status).await {

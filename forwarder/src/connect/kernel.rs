@@ -37,6 +37,12 @@ pub struct TcpState {
     pub retransmission_timeout: Duration,
     /// The number of retransmission timeouts since the peer last acknowledged new data.
     pub unanswered_retransmissions: u8,
+    /// The payload bytes sent, including retransmissions.
+    pub sent_bytes: u64,
+    /// All packets sent, including those without data.
+    pub sent_packets: u32,
+    /// All packets received.
+    pub received_packets: u32,
     /// The data segments sent, including retransmissions.
     pub sent_segments: u32,
     /// The retransmissions among them.
@@ -74,6 +80,9 @@ impl TcpState {
             min_round_trip: Duration::from_micros(info.tcpi_min_rtt.min(info.tcpi_rtt).into()),
             retransmission_timeout: Duration::from_micros(info.tcpi_rto.into()),
             unanswered_retransmissions: info.tcpi_retransmits,
+            sent_bytes: info.tcpi_bytes_sent,
+            sent_packets: info.tcpi_segs_out,
+            received_packets: info.tcpi_segs_in,
             sent_segments: info.tcpi_data_segs_out,
             retransmitted_segments: info.tcpi_total_retrans,
             out_of_order_segments: info.tcpi_rcv_ooopack,

@@ -108,6 +108,15 @@ pub(crate) struct TcpPathWatch {
     next_poll_at: Instant,
 }
 
+/// Counts the traffic since the last poll.
+impl Drop for TcpPathWatch {
+    fn drop(&mut self) {
+        if let Some(state) = self.current_state() {
+            self.meter.record_traffic(&mut self.metered, &state);
+        }
+    }
+}
+
 impl TcpPathWatch {
     pub(crate) fn new(stream: &TcpStream, address: SocketAddr) -> io::Result<Self> {
         Ok(Self {

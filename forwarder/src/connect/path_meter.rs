@@ -20,6 +20,17 @@ const MIN_BLOCKED_DURATION: Duration = Duration::from_secs(5);
 const BLOCKED_REPORT_DURATION: Duration = Duration::from_secs(45);
 /// Older measurements are not reported.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(120);
+/// The IPv4 and TCP headers of a packet, with the timestamp option.
+const HEADER_BYTES: u64 = 52;
+
+/// The bytes on a network path, including TCP/IP headers and retransmissions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PathTraffic {
+    /// The bytes to the endpoint.
+    pub sent_bytes: u64,
+    /// The bytes from the endpoint.
+    pub received_bytes: u64,
+}
 
 /// The recent quality of a network path.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -38,7 +49,11 @@ pub struct PathQuality {
 
 /// The measurements of the path to one endpoint. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct PathMeter(Arc<Mutex<PathMeasurements>>);
+pub struct PathMeter {
+    measurements: Arc<Mutex<PathMeasurements>>,
+    /// The meters of one link share this total.
+    pub(crate) traffic: Arc<Mutex<PathTraffic>>,
+}
 
 #[derive(Debug, Default)]
 struct PathMeasurements {
@@ -55,6 +70,8 @@ struct PathMeasurements {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MeteredConnection {
     counted: TcpState,
+    /// The state up to which the traffic is counted.
+    latest: TcpState,
     /// The end of the data that was waiting during the latest outage, in acknowledged bytes.
     outage_end_bytes: u64,
 }
@@ -62,7 +79,9 @@ pub(crate) struct MeteredConnection {
 impl PathMeter {
     /// Records the current `state` of a `connection`.
     pub(crate) fn record(&self, connection: &mut MeteredConnection, state: &TcpState, now: Instant) {
-        let mut path = self.0.lock();
+        self.record_traffic(connection, state);
+
+        let mut path = self.measurements.lock();
         if state.is_blocked() {
             path.record_blocked(now);
             if state.since_acknowledged >= MIN_OUTAGE {
@@ -95,7 +114,7 @@ impl PathMeter {
 
     /// The quality of the path, unless it has not been measured recently.
     pub fn quality(&self, now: Instant) -> Option<PathQuality> {
-        let path = self.0.lock();
+        let path = self.measurements.lock();
         if now - path.measured_at? > MAX_SAMPLE_AGE {
             return None;
         }
@@ -107,9 +126,21 @@ impl PathMeter {
         Some(PathQuality { is_blocked, ..path.quality })
     }
 
+    /// Records only the traffic of a `connection`, which has this `state` now.
+    pub(crate) fn record_traffic(&self, connection: &mut MeteredConnection, state: &TcpState) {
+        let previous = std::mem::replace(&mut connection.latest, *state);
+        let headers = |packets: u32, previous: u32| HEADER_BYTES * u64::from(packets.wrapping_sub(previous));
+
+        let traffic = &mut self.traffic.lock();
+        traffic.sent_bytes += state.sent_bytes.saturating_sub(previous.sent_bytes)
+            + headers(state.sent_packets, previous.sent_packets);
+        traffic.received_bytes += state.received_bytes.saturating_sub(previous.received_bytes)
+            + headers(state.received_packets, previous.received_packets);
+    }
+
     /// When a connection was last seen to retransmit in vain.
     pub(crate) fn blocked_at(&self) -> Option<Instant> {
-        self.0.lock().blocked_at
+        self.measurements.lock().blocked_at
     }
 }
 

@@ -20,9 +20,10 @@ use topology::model::Endpoint;
 
 use crate::batch::{Batch, Lane};
 use crate::clock::{Clock, SteadyTime, WallTime};
-use crate::connect::PathQuality;
+use crate::connect::path::DEAD_PATH_TIMEOUT;
+use crate::connect::{PathQuality, PathTraffic};
 use crate::endpoints::EndpointHealth;
-use crate::link_error::{ClassifyLinkError, LinkErrorCause};
+use crate::link_error::{ClassifyLinkError, LinkErrorCause, LinkErrorKind};
 use crate::log_throttle::LogThrottle;
 use crate::pace::{CatchUpPacer, CatchUpStatus};
 use crate::pump::in_flight::{InFlightBatchTracker, PumpRole};
@@ -91,7 +92,7 @@ impl LinkState {
 pub struct LinkStatus {
     /// The state of the link.
     pub state: LinkState,
-    /// When this state began. For a stalled link, when confirmations stopped.
+    /// When this state began. For a stall or a silent failure, when confirmations stopped.
     pub since: WallTime,
     /// Whether a few batches are getting through although the link is stalled.
     pub is_trickling: bool,
@@ -107,7 +108,9 @@ pub struct LinkStatus {
     pub catch_up: CatchUpStatus,
     /// The quality of the network path to an endpoint. With several endpoints, this is the longest path.
     pub path: Option<(Endpoint, PathQuality)>,
-    /// Why the last attempt or session ended, even if the link is up again.
+    /// The bytes that the link has exchanged with its endpoints.
+    pub traffic: PathTraffic,
+    /// Why the last attempt or session ended, even if the link is up again. A later stall clears it.
     pub last_error: Option<String>,
     /// The cause of that error. `None` once the link has recovered from it.
     pub fault: Option<LinkErrorCause>,
@@ -276,6 +279,7 @@ impl LinkWatch {
             failed_endpoints: self.inner.endpoint_health.outages_for_status(Instant::now()),
             catch_up,
             path: self.inner.endpoint_health.longest_path(Instant::now()),
+            traffic: self.inner.endpoint_health.traffic(),
             has_other_broker: self.inner.endpoint_health.has_other_broker(),
             slow_rate: data.throughput.lines_per_second_if_slow(),
             ..data.status.clone()
@@ -396,7 +400,12 @@ impl LinkWatch {
         }
 
         let mut data = self.lock_data();
-        data.status.fault = Some(error.classify());
+        let cause = error.classify();
+        let was_silent = matches!(
+            cause.kind,
+            LinkErrorKind::PacketsDropped | LinkErrorKind::Unresponsive | LinkErrorKind::Unreachable
+        );
+        data.status.fault = Some(cause);
         if !self.role.is_essential() {
             self.on_backlog_connection_failure(&mut data, message, rejects_all);
             return;
@@ -432,8 +441,18 @@ impl LinkWatch {
         match data.stall_detector.stalled_since() {
             // The next attempt shows whether the next hop can be reached.
             Some(since) if had_session => self.set_stalled(&mut data, since),
+            _ if was_silent && data.status.state == LinkState::Up => {
+                self.set_down_since_last_receipt(&mut data)
+            }
             _ => self.set_state(&mut data, LinkState::Down),
         }
+    }
+
+    /// A silence is detected some time after it began. An idle link may have had its last receipt long before that.
+    fn set_down_since_last_receipt(&self, data: &mut LinkWatchData) {
+        let earliest = data.since.max(self.inner.clock.steady() - DEAD_PATH_TIMEOUT);
+        self.set_state(data, LinkState::Down);
+        data.since = data.confirmed_at.map_or(earliest, |time| time.max(earliest));
     }
 
     /// Logs why a working link lost a connection. If it reconnects quickly, no outage is logged.
@@ -596,6 +615,10 @@ impl LinkWatch {
     }
 
     fn set_stalled(&self, data: &mut LinkWatchData, since: SteadyTime) {
+        // An error from which the link has recovered does not explain this stall.
+        if data.status.fault.is_none() {
+            data.status.last_error = None;
+        }
         self.set_state(data, LinkState::Stalled);
         data.since = since;
     }

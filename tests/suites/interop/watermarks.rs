@@ -267,7 +267,7 @@ fn the_watermark_holds_through_a_dmz_a_failover_and_a_ring() {
         ok_if(
             outages
                 .lines()
-                .any(|line| line.starts_with("site ") && !line.contains("not yet")),
+                .any(|line| line.contains("  site  ") && !line.contains("not yet")),
             outages.clone(),
         )
     });

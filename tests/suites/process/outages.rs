@@ -93,9 +93,9 @@ fn a_cut_link_is_named_with_a_remedy_and_its_outage_survives_a_restart() {
     let output = String::from_utf8(output.stdout).unwrap();
     let row = output
         .lines()
-        .find(|line| line.starts_with(LINK))
+        .find(|line| line.contains(&format!("link {LINK} of ")))
         .unwrap_or_else(|| panic!("{output}"));
-    assert!(row.contains(" 900 ") && row.contains("down"), "{output}");
+    assert!(row.contains(" 900 metrics") && row.contains("was down"), "{output}");
     assert!(output.contains("Packetboat dropped no metrics"), "{output}");
 }
 
@@ -175,7 +175,20 @@ fn the_downtime_of_a_killed_agent_is_recorded() {
 
     let output = run_packetboat(&["outages", "--dir", &fixture.spool_dir().display().to_string()]);
     let output = String::from_utf8(output.stdout).unwrap();
-    assert!(output.contains("NOT RUNNING") && output.contains(" 6h"), "{output}");
+    assert!(output.contains("was not running"), "{output}");
+    assert_eq!(incident_durations(&fixture), [6 * 60], "{output}");
+}
+
+/// The duration of each incident in the spool, rounded to minutes.
+fn incident_durations(fixture: &AgentFixture) -> Vec<i64> {
+    let output = run_packetboat(&["outages", "--json", "--dir", fixture.spool_dir().to_str().unwrap()]);
+    let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<serde_json::Value>();
+    let duration =
+        |incident: &serde_json::Value| Some(incident["last_ms"].as_i64()? - incident["first_ms"].as_i64()?);
+    lines
+        .filter_map(|line| duration(&line.unwrap()["incident"]))
+        .map(|ms| (ms + 30_000) / 60_000)
+        .collect()
 }
 
 #[test]

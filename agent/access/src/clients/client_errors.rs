@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forwarder::{Clock, SteadyTime, WallTime};
-use line::{InputKind, LineSenderIdentity, RejectedLine};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -106,6 +106,7 @@ impl ErrorHistoryKey {
 #[derive(Debug)]
 struct ClientErrorHistory {
     count: u64,
+    counts_by_reason: BTreeMap<String, u64>,
     reason: String,
     hint: Option<String>,
     rejections: RecurrenceTracker,
@@ -129,6 +130,9 @@ pub struct ClientErrorView {
     pub kind: ClientErrorKind,
     /// The number of rejected lines or sessions.
     pub count: u64,
+    /// For rejected lines, that number by reason.
+    #[serde(default, rename = "reasons", skip_serializing_if = "BTreeMap::is_empty")]
+    pub counts_by_reason: BTreeMap<String, u64>,
     /// The reason for the latest rejection.
     pub reason: String,
     /// The likely cause of rejected lines.
@@ -168,8 +172,9 @@ impl ClientErrorTracker {
         Arc::new(Self { histories: Mutex::default(), clock })
     }
 
-    /// Records rejected lines sent by `from`. `last` is the most recent one.
-    pub fn on_lines_rejected(&self, from: &LineSenderIdentity, lines: u64, last: &RejectedLine) {
+    /// Records the rejections among the `lines` that `from` has sent.
+    pub fn on_lines_rejected(&self, from: &LineSenderIdentity, lines: &ValidatedLines) {
+        let Some(last) = lines.rejected.last() else { return };
         let kind = if from.input == InputKind::Link {
             ClientErrorKind::Samples
         } else {
@@ -177,7 +182,21 @@ impl ClientErrorTracker {
         };
         let reason = last.reason.as_str();
         let key = ErrorHistoryKey::new(&from.peer, kind);
-        self.record_error(key, lines, reason, line::rejection_hint(reason, &last.line));
+        self.record_error(
+            key.clone(),
+            lines.rejected_count(),
+            reason,
+            line::rejection_hint(reason, &last.line),
+        );
+
+        if let Some(history) = self.histories.lock().get_mut(&key) {
+            for (reason, count) in lines.rejection_counts() {
+                *history
+                    .counts_by_reason
+                    .entry(reason.as_str().to_owned())
+                    .or_default() += count;
+            }
+        }
     }
 
     /// Records that `count` lines or whole messages from `queue` were rejected.
@@ -262,6 +281,7 @@ impl ClientErrorTracker {
                 login: key.login.clone(),
                 kind: key.kind,
                 count: history.count,
+                counts_by_reason: history.counts_by_reason.clone(),
                 reason: history.reason.clone(),
                 hint: history.hint.clone(),
                 first_ms: now.to_wall(history.rejections.first_at),
@@ -274,6 +294,7 @@ impl ClientErrorTracker {
         let now = self.clock.steady();
         let mut history = ClientErrorHistory {
             count,
+            counts_by_reason: BTreeMap::new(),
             reason: reason.to_owned(),
             hint: hint.map(str::to_owned),
             rejections: RecurrenceTracker::new(now),
@@ -287,6 +308,7 @@ impl ClientErrorTracker {
             && !previous.has_expired(now)
         {
             history.count += previous.count;
+            history.counts_by_reason = previous.counts_by_reason;
             history.rejections = previous.rejections;
             history.rejections.record_occurrence(now);
         }
@@ -327,29 +349,37 @@ mod tests {
         let now_ms = Arc::new(AtomicI64::new(5));
         let clients = ClientErrorTracker::new(Clock::manual(Arc::clone(&now_ms)));
         let from = LineSenderIdentity { input: InputKind::Graphite, peer: "192.0.2.7".into() };
-        let entry = |count, first_ms, last_ms| {
+        let entry = |counts: &[(&str, u64)], first_ms, last_ms| {
             vec![ClientErrorView {
                 client: "192.0.2.7".to_owned(),
                 queue_at: None,
                 login: None,
                 kind: ClientErrorKind::Lines,
-                count,
+                count: counts.iter().map(|(_, count)| count).sum(),
+                counts_by_reason: counts
+                    .iter()
+                    .map(|&(reason, count)| (reason.to_owned(), count))
+                    .collect(),
                 reason: "fields".to_owned(),
                 hint: line::rejection_hint("fields", b"x").map(Into::into),
                 first_ms: WallTime(first_ms),
                 last_ms: WallTime(last_ms),
             }]
         };
-        let rejection = |reason| RejectedLine { reason, line: b"x".to_vec() };
+        let rejections = |count, reason| {
+            let mut lines = ValidatedLines::default();
+            (0..count).for_each(|_| lines.reject(reason, b"x"));
+            lines
+        };
 
-        clients.on_lines_rejected(&from, 3, &rejection(RejectionReason::Value));
+        clients.on_lines_rejected(&from, &rejections(3000, RejectionReason::Value));
         now_ms.store(9, Ordering::Relaxed);
-        clients.on_lines_rejected(&from, 4, &rejection(RejectionReason::Fields));
-        assert_eq!(clients.current_errors(), entry(7, 5, 9));
+        clients.on_lines_rejected(&from, &rejections(4, RejectionReason::Fields));
+        assert_eq!(clients.current_errors(), entry(&[("value", 3000), ("fields", 4)], 5, 9));
 
         now_ms.store(9 + RETENTION_MS, Ordering::Relaxed);
-        clients.on_lines_rejected(&from, 1, &rejection(RejectionReason::Fields));
-        assert_eq!(clients.current_errors(), entry(1, 9 + RETENTION_MS, 9 + RETENTION_MS));
+        clients.on_lines_rejected(&from, &rejections(1, RejectionReason::Fields));
+        assert_eq!(clients.current_errors(), entry(&[("fields", 1)], 9 + RETENTION_MS, 9 + RETENTION_MS));
 
         now_ms.store(9 + 2 * RETENTION_MS, Ordering::Relaxed);
         assert_eq!(clients.current_errors(), []);

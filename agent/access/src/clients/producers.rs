@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forwarder::{ClockReading, SteadyTime};
-use line::{InputKind, LineSenderIdentity};
+use forwarder::{ClockReading, SteadyTime, WallTime};
+use line::{InputKind, LineSenderIdentity, ValidatedLines};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use topology::model::SenderWarningExemptions;
+use topology::text::truncate;
 
 use crate::clients::send_pattern::{
     AnomalousProducer, ProducerAnomaly, ProducerAnomalyKind, ProducerSendPattern,
@@ -20,7 +21,8 @@ const MAX_PRODUCERS_SHOWN: usize = 10;
 const MAX_TRACKED_PRODUCERS: usize = 16_384;
 /// Rates cover the current and the previous period.
 const RATE_PERIOD: Duration = Duration::from_secs(150);
-const MAX_EXAMPLE_BYTES: usize = 100;
+const MAX_EXAMPLE_CHARS: usize = 100;
+const MAX_NAN_PRODUCERS_SHOWN: usize = 100;
 /// A quiet input is attributed to the clients that used it within this time before its last metric.
 const RECENT_CLIENT_WINDOW: Duration = Duration::from_secs(3600);
 
@@ -48,6 +50,8 @@ struct ProducerTable {
 struct ProducerStats {
     lines: RecentLineCount,
     example: String,
+    /// The latest metric with the value NaN, and when it arrived.
+    nan_metric: Option<(String, SteadyTime)>,
     pattern: ProducerSendPattern,
 }
 
@@ -72,6 +76,20 @@ pub struct ProducerView {
     pub share: f64,
     /// The name of one of its metrics.
     pub example: String,
+}
+
+/// A producer that has sent the value NaN, in `/status.json`. Such a line is dropped, as it is by carbon.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NanProducerView {
+    /// The client's address or uid.
+    pub client: String,
+    /// The input that the producer sends to.
+    pub input: String,
+    /// The name of the latest such metric.
+    pub metric: String,
+    /// When it arrived.
+    pub last_ms: WallTime,
 }
 
 impl ProducerTracker {
@@ -104,25 +122,50 @@ impl ProducerTracker {
         text: &[u8],
         timestamps: Option<(i64, i64)>,
     ) {
-        if lines == 0 {
-            return;
+        if lines > 0 {
+            self.0.lock().record_send(from, lines, text, b"", timestamps);
+        }
+    }
+
+    /// Counts the valid `lines` sent by `from`. The other lines show only that it is still sending.
+    pub fn record_validated_lines(&self, from: &LineSenderIdentity, lines: &ValidatedLines) {
+        if !lines.is_empty() {
+            let count = lines.valid_count().into();
+            self.0
+                .lock()
+                .record_send(from, count, &lines.text, &lines.last_nan_name, lines.timestamps);
+        }
+    }
+
+    /// Takes back the count of `lines` that were valid, but have been rejected since.
+    pub fn discount_lines(&self, from: &LineSenderIdentity, lines: u64) {
+        let table = &mut *self.0.lock();
+        if let Some(stats) = table.producers.get_mut(from) {
+            let lines = lines.min(stats.lines.current);
+            stats.lines.current -= lines;
+            table.lines.current -= lines;
+        }
+    }
+
+    /// The producers that have recently sent the value NaN, most recent first.
+    pub fn nan_producers(&self, now: ClockReading) -> Vec<NanProducerView> {
+        let mut views = Vec::new();
+        for (from, stats) in &self.0.lock().producers {
+            if let Some((metric, sent_at)) = &stats.nan_metric
+                && now.steady().since(*sent_at) <= RECENT_CLIENT_WINDOW
+            {
+                views.push(NanProducerView {
+                    client: from.peer.to_string(),
+                    input: from.input.as_str().to_owned(),
+                    metric: metric.clone(),
+                    last_ms: now.to_wall(*sent_at),
+                });
+            }
         }
 
-        let mut table = self.0.lock();
-        table.lines.current += lines;
-
-        let now = table.now;
-        let stats = match table.producers.get_mut(from) {
-            Some(stats) => stats,
-            None => table.insert_evicting_if_full(from.clone()),
-        };
-
-        // Refresh the example once per period.
-        if stats.lines.current == 0 {
-            stats.example = first_metric_name(text);
-        }
-        stats.lines.current += lines;
-        stats.pattern.record_send(timestamps, now);
+        views.sort_unstable_by(|a, b| b.last_ms.cmp(&a.last_ms).then_with(|| a.client.cmp(&b.client)));
+        views.truncate(MAX_NAN_PRODUCERS_SHOWN);
+        views
     }
 
     /// Starts the next period when it is due. Call this about once per second.
@@ -229,6 +272,33 @@ impl ProducerTracker {
 }
 
 impl ProducerTable {
+    fn record_send(
+        &mut self,
+        from: &LineSenderIdentity,
+        lines: u64,
+        text: &[u8],
+        nan_name: &[u8],
+        timestamps: Option<(i64, i64)>,
+    ) {
+        self.lines.current += lines;
+
+        let now = self.now;
+        let stats = match self.producers.get_mut(from) {
+            Some(stats) => stats,
+            None => self.insert_evicting_if_full(from.clone()),
+        };
+
+        // Refresh the example once per period.
+        if stats.lines.current == 0 && lines > 0 {
+            stats.example = first_metric_name(text);
+        }
+        if !nan_name.is_empty() {
+            stats.nan_metric = Some((first_metric_name(nan_name), now.steady()));
+        }
+        stats.lines.current += lines;
+        stats.pattern.record_send(timestamps, now);
+    }
+
     /// The producers that connect to an input, without nodes and poll targets.
     fn client_producers(&self) -> impl Iterator<Item = (&LineSenderIdentity, &ProducerStats)> {
         self.producers
@@ -282,6 +352,7 @@ impl ProducerTable {
         let stats = ProducerStats {
             lines: RecentLineCount::default(),
             example: String::new(),
+            nan_metric: None,
             pattern: ProducerSendPattern::new(self.now.steady()),
         };
         self.producers.entry(from).or_insert(stats)
@@ -305,12 +376,8 @@ fn is_client_facing_input(input: InputKind) -> bool {
 }
 
 fn first_metric_name(text: &[u8]) -> String {
-    let name_len = text
-        .iter()
-        .take(MAX_EXAMPLE_BYTES)
-        .take_while(|&&byte| byte != b' ')
-        .count();
-    String::from_utf8_lossy(&text[..name_len]).into_owned()
+    let name = text.split(|&byte| byte == b' ').next().unwrap_or_default();
+    truncate(&String::from_utf8_lossy(name), MAX_EXAMPLE_CHARS)
 }
 
 #[cfg(test)]
@@ -444,5 +511,40 @@ mod tests {
         );
         assert_eq!(views.len(), MAX_PRODUCERS_SHOWN);
         assert!(producers.0.lock().producers.len() <= MAX_TRACKED_PRODUCERS);
+    }
+
+    #[test]
+    fn only_accepted_lines_count_and_the_latest_nan_is_named() {
+        let now = ClockReading {
+            wall: WallTime(1_800_000_000_000),
+            wall_offset: forwarder::ClockOffset(0),
+        };
+        let tracker = ProducerTracker::new(now);
+        let send = |peer: &str, text: &str| {
+            let from = LineSenderIdentity { input: InputKind::Graphite, peer: peer.into() };
+            let mut lines = ValidatedLines::default();
+            line::validate_lines(text.as_bytes(), now.wall.seconds(), &mut lines);
+            tracker.record_validated_lines(&from, &lines);
+            from
+        };
+
+        send("invalid", &"a.b x 1\n".repeat(50));
+        send("sensor", "first nan -1\nsecond NaN -1\n");
+        tracker.discount_lines(&send("forbidden", "a 1 -1\nb 1 -1\n"), 2);
+        send("valid", &format!("x{} 1 -1\n", "ж".repeat(60)));
+
+        let top_producers = tracker.top_producers(now.steady());
+        let examples: Vec<_> = top_producers
+            .iter()
+            .map(|producer| (producer.example.clone(), producer.share))
+            .collect();
+        assert_eq!(examples, [(format!("x{}", "ж".repeat(60)), 1.0)]);
+
+        let nan_producers = tracker.nan_producers(now);
+        let metrics: Vec<_> = nan_producers
+            .iter()
+            .map(|producer| (&*producer.client, &*producer.metric))
+            .collect();
+        assert_eq!(metrics, [("sensor", "second")]);
     }
 }

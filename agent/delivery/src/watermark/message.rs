@@ -9,6 +9,7 @@ use forwarder::{ClockOffset, WallTime};
 use serde::{Deserialize, Serialize};
 use spool::SeqRangeSet;
 
+use super::node_records::RecordPage;
 use super::unverified::UnverifiedRange;
 use super::{AgentDowntime, BacklogOutlook, OriginOutlooks};
 use crate::replay::message::ReportedReplayProgress;
@@ -159,6 +160,9 @@ pub struct WatermarkMessage {
     /// Recent downtimes of the origins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) downtimes: Vec<AgentDowntime>,
+    /// Parts of the records of the sender and its origins.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) records: Vec<RecordPage>,
     /// The messages on the named queue that some reader has acknowledged to the sender.
     #[serde(default, skip_serializing_if = "SeqRangeSet::is_empty")]
     pub(super) acknowledged: SeqRangeSet,
@@ -228,15 +232,21 @@ impl WatermarkMessage {
             if let Ok(json) = self.serialize_within_limit() {
                 messages.push(Bytes::from(json));
             }
+            self.records.clear();
         }
         messages.into()
     }
 
     /// Serializes one message. Drops the diagnostic keys if they would make the receiver discard it as too large.
     fn serialize_within_limit(&mut self) -> serde_json::Result<Vec<u8>> {
-        let json = serde_json::to_vec(self)?;
-        if json.len() <= MAX_WATERMARK_BYTES {
-            return Ok(json);
+        loop {
+            let json = serde_json::to_vec(self)?;
+            if json.len() <= MAX_WATERMARK_BYTES {
+                return Ok(json);
+            }
+            if self.records.pop().is_none() {
+                break;
+            }
         }
 
         self.reader_offsets_ms.clear();

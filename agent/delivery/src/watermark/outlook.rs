@@ -29,7 +29,10 @@ pub type OriginOutlooks = BTreeMap<String, BacklogOutlook>;
 pub struct BacklogOutlook {
     /// The time until the backlog or the spool reaches a limit. `None` if no metrics are arriving, or `is_warming_up`.
     pub full_seconds: Option<u64>,
-    /// That limit.
+    /// Whether that time is a lower bound, because the spool has yet to learn how well its metrics can be compacted.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_minimum: bool,
+    /// The limit.
     #[serde(skip_serializing_if = "BacklogLimit::is_spool")]
     pub limit: BacklogLimit,
     /// The number of metrics that are in the backlog now, without replays.
@@ -190,6 +193,7 @@ impl DatedOutlook {
         if self.outlook.is_warming_up && had_rate {
             self.outlook.metrics_per_minute = previous.outlook.metrics_per_minute;
             self.outlook.full_seconds = previous.outlook.full_seconds;
+            self.outlook.is_minimum = previous.outlook.is_minimum;
             self.outlook.limit = previous.outlook.limit;
             self.outlook.is_warming_up = false;
         }

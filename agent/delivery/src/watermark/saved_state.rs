@@ -1,5 +1,7 @@
 //! The watermark state that a node keeps across restarts.
 
+use std::collections::BTreeMap;
+
 use files::state_file::UnreadableFile;
 use forwarder::{TimeRange, WallTime};
 use serde::{Deserialize, Serialize};
@@ -8,8 +10,8 @@ use super::feed::{FeedCheckpoints, FeedWatermarkCheckpoint, FeedWatermarkState};
 use super::reader_spools::ReaderSpoolLossDetector;
 use super::reconcile::BrokerQueuesToReconcile;
 use super::{
-    AgentDowntime, InboundFeedKey, MIN_RANGES_PER_FEED, OriginWatermarks, UnverifiedDeliveryReason,
-    UnverifiedRange, WatermarkPlan, WatermarkTracker, WatermarkTrackerState,
+    AgentDowntime, InboundFeedKey, MIN_RANGES_PER_FEED, NodeRecord, OriginWatermarks,
+    UnverifiedDeliveryReason, UnverifiedRange, WatermarkPlan, WatermarkTracker, WatermarkTrackerState,
 };
 use crate::timeouts::UNVERIFIED_DISPLAY_DURATION;
 
@@ -30,6 +32,9 @@ pub struct SavedWatermarkState {
     /// Newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub downtimes: Vec<AgentDowntime>,
+    /// The records that other nodes have sent, by node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub records: BTreeMap<String, NodeRecord>,
     /// When this node's spool was created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spool_created_ms: Option<WallTime>,
@@ -71,6 +76,7 @@ impl SavedWatermarkState {
 impl WatermarkTracker {
     /// Returns the state to persist across restarts.
     pub fn state_to_save(&self) -> SavedWatermarkState {
+        let records = self.stored_records();
         let state = self.0.lock();
         let competitors = state.plan.competitors.iter();
 
@@ -80,6 +86,7 @@ impl WatermarkTracker {
             feeds: state.feed_checkpoints(|feed| Some(feed.checkpoint_for_file(MAX_SAVED_RANGES))),
             planned_ms: state.planned_at.clone(),
             downtimes: state.downtimes.entries.clone(),
+            records,
             spool_created_ms: state.spool_created_at,
             competitors: competitors.map(|competitor| competitor.name.clone()).collect(),
             routes: state.reconciliation.routes.clone(),
@@ -120,6 +127,7 @@ impl WatermarkTracker {
             state.downtimes.insert(downtime);
         }
 
+        state.node_records.records = saved.records;
         state.planned_at = saved.planned_ms;
         state.reader_spools = saved.reader_spools;
         state.reconciliation.rerouted_range = saved.rerouted;

@@ -31,6 +31,7 @@ impl WatermarkTestNode {
 }
 
 const LARGEST_OUTLOOK: BacklogOutlook = BacklogOutlook {
+    is_minimum: false,
     full_seconds: Some(999_999_999),
     waiting_metrics: 999_999_999_999,
     relay_metrics: 999_999_999_999,
@@ -128,6 +129,7 @@ fn many_origins_need_several_watermarks() {
         ..WatermarkClaim::default()
     };
     let watermarks = WatermarkMessage {
+        records: Vec::new(),
         acknowledged: SeqRangeSet::default(),
         is_drained: false,
         outlook: None,

@@ -310,9 +310,7 @@ impl Intake {
         let mut invalidated_by_node = 0;
         let mut over_series_limit = 0;
         if from.input != InputKind::SelfMetrics {
-            self.0
-                .producers
-                .record_lines(from, lines.total_line_count(), &lines.text, lines.timestamps);
+            self.0.producers.record_validated_lines(from, lines);
             invalidated_by_node = router.rules().apply_and_count_invalidated(queue, lines);
             if !router.prefixes().is_unrestricted() {
                 let rejected_before = lines.rejected_count();
@@ -323,6 +321,11 @@ impl Intake {
             let rejected_before = lines.rejected_count();
             self.0.cardinality.count_and_limit_series(from, lines);
             over_series_limit = lines.rejected_count() - rejected_before;
+            if invalidated_by_node + over_series_limit > 0 {
+                self.0
+                    .producers
+                    .discount_lines(from, invalidated_by_node + over_series_limit);
+            }
         }
 
         self.0.taps.copy_to_all(from, &lines.text);

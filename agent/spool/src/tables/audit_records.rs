@@ -28,6 +28,12 @@ pub struct AuditRecords {
     /// the origin's clock. The empty name means all origins.
     #[serde(default)]
     pub forgotten_ms: BTreeMap<String, WallTime>,
+    /// When the spool was created, if the node knows that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_ms: Option<WallTime>,
+    /// The brokers whose readers have acknowledged every confirmed batch that is not in [`Self::kept`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub acknowledged_by: Vec<String>,
 }
 
 /// The timestamps of an epoch at one node, by the origin's clock.
@@ -75,6 +81,8 @@ pub(crate) fn read_audit_records(db: &Connection) -> Result<AuditRecords, rusqli
     records.insert(SeqSetName::Lost.to_string(), group_by_epoch(lost_chunks, |epoch| Some(Epoch(epoch))));
 
     Ok(AuditRecords {
+        created_ms: None,
+        acknowledged_by: Vec::new(),
         is_salvaging,
         records,
         kept: read_stored_seqs(&tx)?,

@@ -180,6 +180,8 @@ impl<'a> MeshAuditReconciler<'a> {
             too_old = too_old.union(&evicted);
         }
         let missing = missing.difference(&too_old);
+        let acknowledged = seqs_acknowledged_by_replaced_readers(&missing, audit, to, &receivers);
+        let missing = missing.difference(&acknowledged);
         if is_broker && all_responded && !missing.is_empty() {
             finding.awaited_readers = receiver_names.iter().map(|&name| name.to_owned()).collect();
         }
@@ -204,6 +206,7 @@ impl<'a> MeshAuditReconciler<'a> {
 
         let parts = [
             (&accepted, "accepted"),
+            (&acknowledged, "acknowledged by a reader whose records are gone"),
             (&too_old, "older than the receiver's records"),
             (&finding.not_provable, reason),
             (&finding.unexplained, "UNEXPLAINED"),
@@ -334,6 +337,31 @@ fn seqs_in_evicted_epochs(
             .filter_map(|receiver| receiver.audit.evicted_until(epoch, origin))
             .any(|evicted_until| evicted_until >= earliest)
     })
+}
+
+/// Returns the `missing` numbers for which `sender` has an acknowledgement through the broker `to`, and which are older than
+/// the spool of a receiver.
+fn seqs_acknowledged_by_replaced_readers(
+    missing: &SeqRangeSet,
+    sender: &AuditRecords,
+    to: &str,
+    receivers: &[&ReceiverAuditRecords<'_>],
+) -> SeqRangeSet {
+    let replaced_at = receivers
+        .iter()
+        .filter_map(|receiver| receiver.audit.created_ms)
+        .max();
+    let Some(replaced_at) = replaced_at.filter(|_| sender.acknowledged_by.iter().any(|broker| broker == to))
+    else {
+        return SeqRangeSet::default();
+    };
+
+    missing
+        .difference(&union_of_seq_records([&sender.kept]))
+        .filter_epochs(|epoch| {
+            let earliest = sender.epochs.get(epoch).and_then(|times| times.first_ms);
+            earliest.is_none_or(|time| time < replaced_at)
+        })
 }
 
 /// Checks that every batch that an agent accepted has a known outcome.

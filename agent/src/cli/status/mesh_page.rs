@@ -101,6 +101,7 @@ fn node_row(node: &MeshNodeView, now: WallTime) -> Vec<TableCell> {
     if let Some(estimate) = &node.estimate {
         full_time = match estimate.full_seconds {
             Some(0) => Some("~full".to_owned()),
+            Some(seconds) if estimate.is_minimum => Some(format!(">{}", format_seconds(seconds))),
             seconds => seconds.map(|seconds| format!("~{}", format_seconds(seconds))),
         };
     }

@@ -20,7 +20,7 @@ use super::problems::format_problem_list;
 use super::screen::{TableCell, TerminalCapabilities, TerminalTextStyle};
 use crate::cli::escape::EscapedLine;
 
-const LINK_HEADINGS: [&str; 15] = [
+const LINK_HEADINGS: [&str; 17] = [
     "LINK",
     "STATE",
     "MODE",
@@ -34,6 +34,8 @@ const LINK_HEADINGS: [&str; 15] = [
     "SET ASIDE",
     "HELD",
     "IN FLIGHT",
+    "BYTES/S OUT",
+    "IN",
     "RTT",
     "RETRANS",
 ];
@@ -45,6 +47,9 @@ const MAX_DISPLAYED_CAPACITY_SECONDS: u64 = 30 * 24 * 3600;
 
 /// Number of clients, and of prefixes, in the cardinality table.
 const MAX_CARDINALITY_ROWS: usize = 3;
+
+/// Number of producers in the table of NaN values, most recent first.
+const MAX_NAN_ROWS: usize = 10;
 
 /// Number of origins in the watermark table, oldest watermark first.
 const MAX_WATERMARK_ROWS: usize = 10;
@@ -95,6 +100,7 @@ pub(in crate::cli) fn render_node_status(
         watermark_table(status),
         peer_table(status),
         producer_table(status),
+        nan_table(status),
         cardinality_table(status),
         rule_table(status),
     ];
@@ -119,6 +125,12 @@ fn render_links(status: &NodeStatus, screen: &TerminalCapabilities, is_worst_fir
         let report = status.spool.links.iter().find(|report| report.name == link.name);
         let mut row = outbound_link_row(link, report, status.now_ms);
         row.insert(MODE_COLUMN, mode_cell(link, report, status));
+        let rates = link
+            .traffic
+            .map(|traffic| [traffic.sent_bytes_per_second, traffic.received_bytes_per_second]);
+        row.extend(rates.map_or_else(Default::default, |rates| {
+            rates.map(|rate| TableCell::number(format!("{rate:.0}")))
+        }));
         if let Some(path) = &link.network {
             row.push(TableCell::number(format!("{:.0}ms", path.round_trip_ms)));
             row.push(TableCell::number(format!("{:.1}%", 100.0 * path.retransmission_ratio)));
@@ -359,6 +371,26 @@ fn producer_table(status: &NodeStatus) -> StatusTable {
     }
     StatusTable {
         headings: &["SENDS MOST", "INPUT", "RATE/S", "SHARE", "SUCH AS"],
+        rows,
+    }
+}
+
+/// The producers whose lines were dropped because their value is NaN.
+fn nan_table(status: &NodeStatus) -> StatusTable {
+    let mut rows = Vec::new();
+    for producer in status.nan_producers.iter().take(MAX_NAN_ROWS) {
+        rows.push(vec![
+            TableCell::text(&producer.client),
+            TableCell::text(&producer.input),
+            TableCell::number(format!(
+                "{} ago",
+                format_seconds(status.now_ms.since(producer.last_ms).as_secs())
+            )),
+            TableCell::text(&producer.metric),
+        ]);
+    }
+    StatusTable {
+        headings: &["SENDS NAN", "INPUT", "LAST", "LATEST METRIC DROPPED"],
         rows,
     }
 }

@@ -72,12 +72,12 @@ function capacityOf(members) {
 }
 
 /** The estimated time until a site that cannot be heard reaches the limit of its spool, or its link's `max_age` or `max_size`. */
-function timeLeftOf({ full_seconds, limit }) {
+function timeLeftOf({ full_seconds, limit, is_minimum }) {
   if (full_seconds == null) return null;
-  if (full_seconds === 0) return limit ? `probably at ${limit}` : "probably full";
+  if (full_seconds === 0) return `${is_minimum ? "possibly" : "probably"} ${limit ? `at ${limit}` : "full"}`;
 
   const time = capacity(full_seconds);
-  return time.startsWith("over") ? `lasts ${time}` : `${limit ?? "full"} in ~${time}`;
+  return time.startsWith("over") ? `lasts ${time}` : `${limit ?? "full"} in ${is_minimum ? "≥" : "~"}${time}`;
 }
 
 /** What the sites among `members` have accepted and is not yet in the database. A relay need not be a site. */
@@ -102,8 +102,11 @@ function ofArrow({ from, to, ways }) {
   const links = [...new Set(ways.flatMap((way) => (isSpare(way) ? [] : way.links)))];
   const { level, state } = conditionOf(links, ways);
   // The rate is a moving average, which decays slowly after a link stops. A stalled link may still trickle.
-  const perSecond = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
-  const flow = links.length > 0 && (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
+  const measured = sum(links.filter((link) => ["up", "stalled"].includes(link.state)), "metrics_per_second");
+  // A site that cannot be queried reports the rate at which it accepts metrics.
+  const heard = ways.filter(({ links, from, owner }) => links.length === 0 && from === owner && !from.isRelay && from.backlog?.source === "measured").map((way) => way.from.backlog);
+  const perSecond = measured + sum(heard, "metrics_per_second");
+  const flow = links.length + heard.length > 0 && (heard.length > 0 ? "~" : "") + (perSecond < 1000 ? rate(perSecond) : `${brief(perSecond)}/s`);
   const bound = ways.some((way) => way.links.length === 0) ? "≥" : "";
   const isInBox = from.members.every(({ hasOneBacklog }) => hasOneBacklog);
   const backlog = !isInBox && links.some((link) => link.waiting_metrics != null) && `${bound}${brief(sum(links, "waiting_metrics"))} waiting`;

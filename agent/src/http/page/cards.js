@@ -88,8 +88,8 @@ function ofNetwork({ round_trip_ms, retransmission_ratio }) {
   };
 }
 
-function ofEstimate({ full_seconds, limit = "full" }) {
-  return { [`${limit} in (estimated)`]: full_seconds == null ? null : capacity(full_seconds) };
+function ofEstimate({ full_seconds, limit = "full", is_minimum }) {
+  return { [`${limit} in (${is_minimum ? "at least" : "estimated"})`]: full_seconds == null ? null : capacity(full_seconds) };
 }
 
 function queue({ name, messages, consumers }) {

@@ -1,10 +1,12 @@
-// Renders the lists of problems, producers, outages and losses, and dead letters.
+// Renders the lists of problems, producers, incidents and dead letters.
 
 import { html } from "./elements.js";
-import { count, duration, moment, period, plain, rate } from "./words.js";
+import { count, counted, duration, moment, period, plain, rate } from "./words.js";
 
 /** A cause lists this many consequences or affected components, and counts the others. */
 const EFFECTS_MAX = 8;
+/** An incident names this many sites, or else counts them. */
+const SITES_MAX = 4;
 export const MARKS = { critical: "✕", warning: "▲", affected: "↳", info: "i", unknown: "?", ok: "✓" };
 
 /** The icon for a severity or level. */
@@ -58,28 +60,47 @@ export function producers(all) {
   return [html("h2", {}, "Top producers"), html("ol", {}, all.map(row))];
 }
 
-/** The latest outages and losses of a node or a mesh. */
-export function events({ events, now_ms }) {
-  const row = ({ first_ms, last_ms, is_loss, text }) => {
+/** The latest incidents of a node or a mesh. */
+export function incidents({ events, events_summary, now_ms }) {
+  const row = ({ first_ms, last_ms, filled_ms, is_over, is_loss, lost, sites, site_count, text }) => {
     const lasted = first_ms > 0 && last_ms - first_ms >= 1000 ? ` (${duration(last_ms - first_ms)})` : "";
-    return html("li", { class: is_loss ? "lost" : null }, html("time", {}, period(first_ms, last_ms, now_ms), lasted), " ", is_loss ? [mark("warning"), " "] : null, plain(text));
+    const affected = site_count > SITES_MAX ? counted(site_count, "site") : sites.map(plain).join(", ");
+    const filled = filled_ms == null ? !is_over && "gap not filled yet" : `gap filled at ${moment(filled_ms, first_ms)}`;
+    return html(
+      "li",
+      {},
+      html("p", {}, html("time", {}, period(first_ms, last_ms, now_ms), lasted), " ", html("b", { class: is_loss ? "lost" : null }, is_loss ? [mark("warning"), " "] : null, `lost: ${lost}`)),
+      html("p", {}, plain(text)),
+      html("p", {}, html("small", {}, [affected && `affected ${affected}`, filled].filter(Boolean).join("; "))),
+    );
   };
-  const list = [html("ol", {}, events.map(row)), html("p", {}, html("small", {}, html("code", {}, "packetboat outages"), " lists a node's whole history."))];
-  return [html("h2", {}, "Outages and losses"), events.length === 0 ? html("p", {}, "none on record") : list];
+  const list = [html("ol", {}, events.map(row)), html("p", {}, html("small", {}, html("code", {}, "packetboat outages -t"), " lists the whole history of the mesh."))];
+  return [html("h2", {}, "Incidents"), html("p", {}, plain(events_summary)), events.length > 0 ? list : null];
 }
 
-/** The latest rejected line of each sender and reason. */
-export function deadLetters(letters, { spool, now_ms }) {
+/** The latest rejected line of each sender and reason, and the latest metric without a value of each sender. */
+export function deadLetters(letters, { spool, now_ms, troubled_clients, nan_producers = [] }) {
+  // Only a sample of the lines is stored. The status counts them all, but only for a few minutes.
+  const amount = (sender, reason, stored) => {
+    const total = troubled_clients.find(({ client, trouble }) => client === sender && trouble === "lines")?.reasons?.[reason];
+    return total >= stored ? count(total) : `at least ${count(stored)}`;
+  };
+  const nanRow = ({ last_ms, input, client, metric }) =>
+    html("li", {}, html("p", {}, html("time", {}, moment(last_ms, now_ms)), " ", html("b", {}, plain(client)), " ", html("small", {}, `over ${plain(input)}`)), html("code", {}, plain(metric)));
   const row = ({ at_ms, input, sender, reason, line, hint, count: lines }) =>
     html(
       "li",
       {},
-      html("p", {}, html("time", {}, moment(at_ms, now_ms)), " ", html("b", {}, plain(sender)), " ", html("small", {}, `over ${plain(input)}, ${count(lines)} like this`)),
+      html("p", {}, html("time", {}, moment(at_ms, now_ms)), " ", html("b", {}, plain(sender)), " ", html("small", {}, `over ${plain(input)}, ${amount(sender, reason, lines)} like this`)),
       html("code", {}, plain(line)),
       html("p", {}, withCommands(sentence(hint ?? reason))),
     );
   const stored = [`${count(spool.rejects)} stored. These are the latest per sender and reason; `, html("code", {}, "packetboat spool dead-letters"), " prints all."];
-  return [html("h2", {}, "Rejected lines"), letters.length === 0 ? html("p", {}, "none on record") : [html("ol", {}, letters.map(row)), html("p", {}, html("small", {}, stored))]];
+  return [
+    html("h2", {}, "Rejected lines"),
+    letters.length === 0 ? html("p", {}, "none on record") : [html("ol", {}, letters.map(row)), html("p", {}, html("small", {}, stored))],
+    nan_producers.length === 0 ? null : [html("h2", {}, "Dropped because the value is NaN"), html("ol", {}, nan_producers.slice(0, EFFECTS_MAX).map(nanRow))],
+  ];
 }
 
 const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;

@@ -7,7 +7,7 @@ import { drawing } from "./drawing.js";
 import { at, html, show } from "./elements.js";
 import { fold } from "./folding.js";
 import { graphOf, isBroken, isTrouble, withImpact } from "./graph.js";
-import { events, moreButton, problems, producers } from "./lists.js";
+import { incidents, moreButton, problems, producers } from "./lists.js";
 import { count, plain, second } from "./words.js";
 
 /** A survey takes up to 10 s, and may be delayed by 3 s. */
@@ -34,7 +34,7 @@ function showAll() {
   show(at("time"), `packetboat ${plain(mesh.version)} (${plain(mesh.revision)}), ${second(now_ms)}`);
   show(at("problems"), problem_count > 0 ? [problems({ problems: first("problems"), now_ms }), more("problems", problem_count)] : calm(nodes));
   show(at("nodes"), html("div", { class: "cards" }, first("nodes").map((node) => card(graph.places.find(({ id }) => id === `node ${node.name}`)))), more("nodes", nodes.length));
-  show(at("events"), events(mesh));
+  show(at("events"), incidents(mesh));
   show(at("producers"), producers(mesh.producers));
   showDrawing();
   showCard();

@@ -3,7 +3,7 @@
 import { ask, keepAsking } from "./asking.js";
 import { at, show } from "./elements.js";
 import { graphs, timeOf } from "./history.js";
-import { deadLetters, events, problems, producers } from "./lists.js";
+import { deadLetters, incidents, problems, producers } from "./lists.js";
 import { picture } from "./picture.js";
 import { siteTable, sitesOf } from "./sites.js";
 import { moment, plain, second } from "./words.js";
@@ -45,7 +45,7 @@ function showAll({ status, letters }) {
   show(at("picture"), picture(status, sites));
   show(at("sites"), siteTable(sites, status, showsAllSites));
   show(at("producers"), producers(status.producers));
-  show(at("events"), events(status));
+  show(at("events"), incidents(status));
   show(at("letters"), deadLetters(letters, status));
   showHistory();
 }

@@ -110,9 +110,11 @@ function hop(backlog, link, status) {
 }
 
 /** What the kernel has measured on the path of a link. */
-export function networkFigures({ network }) {
+export function networkFigures({ network, traffic }) {
   if (!network) return {};
-  return { "round trip": `${Math.round(network.round_trip_ms)} ms`, retransmitted: `${(100 * network.retransmission_ratio).toFixed(1)}%` };
+  const figures = { "round trip": `${Math.round(network.round_trip_ms)} ms`, retransmitted: `${(100 * network.retransmission_ratio).toFixed(1)}%` };
+  if (traffic) Object.assign(figures, { "bytes out": rate(traffic.sent_bytes_per_second), "bytes in": rate(traffic.received_bytes_per_second) });
+  return figures;
 }
 
 /** The state of a link, and what explains its trouble. */

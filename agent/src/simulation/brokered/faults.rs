@@ -13,6 +13,7 @@
 mod checks;
 mod deployment;
 mod figures;
+mod night;
 mod views;
 mod words;
 

@@ -103,6 +103,7 @@ impl SpoolCapacity {
             metrics_per_minute: floor_seconds(link_rate * 60.0).unwrap_or(0),
             is_warming_up,
             limit,
+            is_minimum: limit != BacklogLimit::MaxAge && self.compacted_lines.daily_average() <= 0.0,
             ..BacklogOutlook::default()
         }
     }

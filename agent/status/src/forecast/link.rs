@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forwarder::connect::PathTraffic;
 use forwarder::{ClockReading, LATE_AGE, LinkState, LinkWatch, SteadyTime, WallTime};
 use spool::SpoolLinkReport;
 
@@ -18,6 +19,7 @@ pub(crate) struct LinkProgress<'a> {
     /// The lines that the next hop has confirmed since the link started.
     pub(crate) confirmed_lines: u64,
     pub(crate) is_delivering: bool,
+    pub(crate) traffic: PathTraffic,
     /// The lines per second at which a backlog is being sent, if the pace is holding it back.
     pub(crate) paced_rate: Option<u64>,
 }
@@ -33,6 +35,8 @@ pub(super) struct LinkRates {
     /// The undelivered lines with replays, since the catch-up began.
     catch_up_lines: RecentValues,
     paced_rate: Option<u64>,
+    pub(super) sent_bytes: RecentValues,
+    pub(super) received_bytes: RecentValues,
 
     has_backlog: bool,
     /// When the backlog was first seen to have old lines.
@@ -54,6 +58,7 @@ impl<'a> LinkProgress<'a> {
             name: watch.name(),
             confirmed_lines: status.confirmed_lines,
             is_delivering: status.state == LinkState::Up || status.is_trickling,
+            traffic: status.traffic,
             paced_rate: watch.catch_up_pacer().status().extra_rate,
         }
     }
@@ -72,6 +77,15 @@ impl LinkRates {
         }
         self.confirmed_lines.record(lines, now);
         self.paced_rate = progress.paced_rate;
+
+        let sent_bytes = progress.traffic.sent_bytes.cast_signed();
+        if self.sent_bytes.latest().is_some_and(|previous| sent_bytes < previous) {
+            self.sent_bytes.clear();
+            self.received_bytes.clear();
+        }
+        self.sent_bytes.record(sent_bytes, now);
+        self.received_bytes
+            .record(progress.traffic.received_bytes.cast_signed(), now);
     }
 
     pub(super) fn record_backlog(&mut self, link: &SpoolLinkReport, now: ClockReading) {

@@ -158,6 +158,19 @@ impl NodeGauges<'_> {
             registry.export_labeled_gauge(name, help, "to", series.into_iter())?;
         }
 
+        let help = "Bytes exchanged with the link's next hops, including TCP/IP headers and retransmissions.";
+        let bytes =
+            registry.register_counter_vec("packetboat_link_bytes_total", help, &["to", "direction"])?;
+        for link in &self.status.links {
+            let traffic = link.traffic.unwrap_or_default();
+            bytes
+                .with_label_values(&[&*link.name, "sent"])
+                .inc_by(traffic.sent_bytes);
+            bytes
+                .with_label_values(&[&*link.name, "received"])
+                .inc_by(traffic.received_bytes);
+        }
+
         let help = "Always 1. The label `database` names the database that the link writes to.";
         let database_info =
             registry.register_gauge_vec("packetboat_link_database_info", help, &["to", "database"])?;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use delivery::UnverifiedRange;
+use delivery::{UnverifiedRange, WatermarkSnapshot};
 use serde::Serialize;
-use spool::{AuditRecords, ReadConsistency, ReadOnlySpool, Spool};
+use spool::{AuditRecords, DropReason, ReadConsistency, ReadOnlySpool, Spool};
 
 use super::{NodeIdentity, NodeMonitor, StatusRenderError};
 use crate::NodeStatus;
-use crate::events::{self, OutageEvent};
+use crate::incidents::{IncidentHistory, LatestIncidents};
+use crate::losses::drop_reason;
 
 const MAX_LISTED_DEAD_LETTERS: usize = 20;
 
@@ -18,8 +19,8 @@ const MAX_LISTED_DEAD_LETTERS: usize = 20;
 struct StatusResponse {
     #[serde(flatten)]
     status: NodeStatus,
-    /// The latest losses and delays among the lists of `packetboat outages`, for the web UI.
-    events: Vec<OutageEvent>,
+    #[serde(flatten)]
+    incidents: LatestIncidents,
 }
 
 /// The content of `/numbers.json`.
@@ -36,7 +37,10 @@ impl NodeMonitor {
     /// The current status, as JSON.
     pub async fn status_json(&self) -> Result<Bytes, StatusRenderError> {
         let status = self.read_status(ReadConsistency::Exact).await?;
-        let response = StatusResponse { events: events::from_status(&status), status };
+        let response = StatusResponse {
+            incidents: IncidentHistory::for_nodes(std::slice::from_ref(&status)).latest(),
+            status,
+        };
         Ok(serde_json::to_vec_pretty(&response)?.into())
     }
 
@@ -58,7 +62,9 @@ impl NodeMonitor {
     pub async fn audit_records_json(&self) -> Result<Bytes, StatusRenderError> {
         let node = self.components().node.clone();
         let dir = self.0.spool.run_on_thread(|spool| spool.dir().to_owned()).await?;
-        let unverified = self.watermark_snapshot(self.0.clock.read()).unverified;
+        let WatermarkSnapshot { unverified, spool_created_at, .. } =
+            self.watermark_snapshot(self.0.clock.read());
+        let acknowledged_by = self.acknowledging_next_hops().await?;
 
         let guard = Arc::clone(&self.0.audit_read_lock).lock_owned().await;
         #[expect(
@@ -67,10 +73,33 @@ impl NodeMonitor {
         )]
         let task = tokio::task::spawn_blocking(move || {
             let _guard = guard;
-            let records = ReadOnlySpool::open_in_owner_process(&dir)?.audit_records()?;
+            let records = AuditRecords {
+                created_ms: spool_created_at,
+                acknowledged_by,
+                ..ReadOnlySpool::open_in_owner_process(&dir)?.audit_records()?
+            };
             encode_json(&AuditResponse { node, account: records, unverified })
         });
         task.await?
+    }
+
+    /// See [`AuditRecords::acknowledged_by`].
+    async fn acknowledging_next_hops(&self) -> Result<Vec<String>, StatusRenderError> {
+        let status = self.read_status(ReadConsistency::Recent).await?;
+        let has_given_up = status.unverified.iter().any(|range| range.node == status.name)
+            || status
+                .losses
+                .iter()
+                .any(|loss| drop_reason(loss) == Some(DropReason::AtBroker));
+
+        let links = status
+            .links
+            .iter()
+            .filter(|link| !has_given_up && status.acks.private_links.contains(&link.name));
+        Ok(links
+            .flat_map(|link| &link.next_hops)
+            .map(|next_hop| next_hop.name.clone())
+            .collect())
     }
 }
 

@@ -9,6 +9,7 @@ use spool::SpoolReport;
 
 use super::NodeMonitor;
 use crate::next_hop::NextHopKind;
+use crate::peers::PeerMonitor;
 use crate::silence::LocalOutages;
 use crate::site_backlog::{BacklogInputs, SiteBacklog, SiteBacklogView};
 use crate::sites::{ReplayActivity, SavedSiteHistory, SiteMonitor, WatermarkView, WriterFacts};
@@ -17,12 +18,18 @@ use crate::{NodeKind, SpoolForecastView, health};
 impl NodeMonitor {
     /// Continues from the `history` that the previous process has saved.
     pub fn restore_site_history(&self, history: SavedSiteHistory) {
-        self.lock_state().sites = SiteMonitor::from_saved(history);
+        let mut state = self.lock_state();
+        state.peers = PeerMonitor::from_saved(history.peers.clone());
+        state.sites = SiteMonitor::from_saved(history);
     }
 
-    /// The gaps and stall timers to keep across a restart.
+    /// The gaps, stall timers and silences to keep across a restart.
     pub fn site_history(&self) -> SavedSiteHistory {
-        self.lock_state().sites.to_saved()
+        let state = self.lock_state();
+        let mut history = state.sites.to_saved();
+        history.kind = Some(self.components().node.kind);
+        history.peers = state.peers.to_saved(self.0.clock.read());
+        history
     }
 
     /// Records the result of a watermark update.

@@ -1,5 +1,6 @@
 //! The monitor's periodic work: updates the forecasts and the history, logs losses and problems, and records outages.
 
+use delivery::NodeRecord;
 use forwarder::{ClockReading, WallTime};
 use line::InputKind;
 use pipeline::ingest::DEFAULT_QUEUE;
@@ -8,7 +9,7 @@ use spool::{ReadConsistency, Spool, SpoolClosedError, SpoolReadError, SpoolRepor
 use super::{MonitoredComponents, MonitoredLink, NodeMonitor};
 use crate::forecast::LinkProgress;
 use crate::outages::OutageTracker;
-use crate::{MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, losses};
+use crate::{MAX_IN_FLIGHT_AGE, NodeKind, NodeStatus, incidents, losses};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MonitorTickKind {
@@ -41,7 +42,7 @@ impl NodeMonitor {
         let records = self.0.peers.records();
         let outages = self.local_outages();
         let node = &self.components().node.name;
-        self.lock_state().peers.update(node, records, &outages, now.steady());
+        self.lock_state().peers.update(node, records, &outages, now);
     }
 
     pub(super) fn is_rejecting_producers(&self) -> bool {
@@ -173,11 +174,17 @@ impl NodeMonitor {
         Ok(())
     }
 
-    /// Logs the problems that have started or ended, and sends a health report downstream if one is due.
+    /// This node's record of its outages and losses, if it was read again since the last call.
+    pub fn take_own_record(&self) -> Option<NodeRecord> {
+        self.lock_state().own_record.take()
+    }
+
+    /// Logs the problems that have started or ended, and prepares the health report and the record for the next hops.
     pub fn log_problems_and_send_health(&self, status: &NodeStatus) {
         let mut state = self.lock_state();
         let now = self.0.clock.steady();
         state.problem_log.log_changes(status, now);
+        state.own_record = Some(incidents::own_record(status));
 
         if let Some(report) = state.health_reporter.take_report_json_if_due(status, now) {
             self.0.peers.set_own_health(report);

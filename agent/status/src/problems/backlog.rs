@@ -17,7 +17,7 @@ use super::network::{
 use super::sites::CHECK_AGAIN_ADVICE;
 use super::{ProblemKind, ProblemSubject, Severity, StatusProblem, format_age, format_metric_count};
 use crate::problem::{CRITICAL_OUTAGE_THRESHOLD, RECONNECT_GRACE_PERIOD};
-use crate::{LinkStatusView, NodeStatus, floor_seconds};
+use crate::{LinkStatusView, MAX_IN_FLIGHT_AGE, NodeStatus, floor_seconds};
 
 /// A replay has at most about this many batches in the backlog at a time.
 const MAX_REPLAY_STEP_BATCHES: i64 = 32;
@@ -84,6 +84,12 @@ impl Backlog<'_> {
     }
 
     fn is_notable(&self) -> bool {
+        // A relay gets old metrics while a site catches up. They are no backlog if they pass through within seconds.
+        let lines_in_flight = self.link.confirmed_per_second * MAX_IN_FLIGHT_AGE.as_secs_f64();
+        if !self.status.peers.is_empty() && (self.report.queued_lines() as f64) < lines_in_flight {
+            return false;
+        }
+
         // The pace also holds back the few seconds of backlog that a reconnect leaves.
         let min_age = if self.link.is_paced {
             RECONNECT_GRACE_PERIOD

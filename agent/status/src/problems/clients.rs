@@ -146,7 +146,8 @@ fn client_group_problem(
     } else if clients.len() > 1 {
         count = format!("a total of {count}");
     }
-    let (text, remedy) = client_text_and_remedy(status, error, &count, total == 1);
+    let (text, remedy) =
+        client_text_and_remedy(status, error, &count, &describe_reasons(&clients), total == 1);
 
     let kind = client_problem_kind(status, error);
     let start = clients.iter().map(|client| client.first_ms).min();
@@ -156,6 +157,25 @@ fn client_group_problem(
         Severity::Warning
     };
     StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(start)
+}
+
+/// `reason value`, or `reasons value (5), fields (2)`. All `clients` have the same latest reason.
+fn describe_reasons(clients: &[&ClientErrorView]) -> String {
+    let mut totals = BTreeMap::<_, u64>::new();
+    for (reason, count) in clients.iter().flat_map(|client| &client.counts_by_reason) {
+        *totals.entry(reason).or_default() += count;
+    }
+    if totals.len() <= 1 {
+        return format!("reason {}", clients[0].reason);
+    }
+
+    let mut totals = Vec::from_iter(totals);
+    totals.sort_by_key(|&(_, count)| Reverse(count));
+    let reasons: Vec<_> = totals
+        .iter()
+        .map(|(reason, count)| format!("{reason} ({})", format_thousands(*count)))
+        .collect();
+    format!("reasons {}", reasons.join(", "))
 }
 
 fn client_problem_kind(status: &NodeStatus, error: ClientErrorKey<'_>) -> ProblemKind {
@@ -187,6 +207,7 @@ fn client_text_and_remedy(
     status: &NodeStatus,
     error: ClientErrorKey<'_>,
     count: &str,
+    reasons: &str,
     is_single: bool,
 ) -> (String, String) {
     let ClientErrorKey { reason, kind, hint } = error;
@@ -196,20 +217,20 @@ fn client_text_and_remedy(
 
     match kind {
         ClientErrorKind::Lines if reason == RejectionReason::NotAllowed.as_str() => (
-            format!("sending invalid lines: {count} rejected, reason {reason}"),
+            format!("sending invalid lines: {count} rejected, {reasons}"),
             format!(
                 "inspect them with `packetboat spool dead-letters --dir {dir}`; add their names to the `prefixes` of this agent or of the sender's user, or fix the sender"
             ),
         ),
         ClientErrorKind::Lines => (
-            format!("sending invalid lines: {count} rejected, reason {reason}"),
+            format!("sending invalid lines: {count} rejected, {reasons}"),
             format!(
                 "inspect them with `packetboat spool dead-letters --dir {dir}`; {}",
                 hint.map_or("fix the sender".to_owned(), |hint| format!("latest line: {hint}"))
             ),
         ),
         ClientErrorKind::Samples => (
-            format!("carbon cannot store some metrics: {count}, reason {reason}"),
+            format!("carbon cannot store some metrics: {count}, {reasons}"),
             format!(
                 "inspect them with `packetboat spool dead-letters --dir {dir}`{}",
                 hint.map(|hint| format!("; {hint}")).unwrap_or_default()

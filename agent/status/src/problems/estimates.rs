@@ -31,8 +31,9 @@ pub(crate) fn diagnose_estimate(estimate: &SpoolEstimate) -> Option<StatusProble
     };
 
     let subject = ProblemSubject::Other(format!("{part} of {node}"));
+    let likelihood = if estimate.is_minimum { "possibly" } else { "probably" };
     let text = format!(
-        "probably {effect} if the agent is running; estimated from a report {} ago",
+        "{likelihood} {effect} if the agent is running; estimated from a report {} ago",
         RoundedDuration(Duration::from_secs(estimate.report_age_seconds))
     );
     let remedy = format!(

@@ -35,6 +35,7 @@ pub(crate) struct Countdown<'a> {
     seconds: u64,
     limit: BacklogLimit,
     is_estimated: bool,
+    is_minimum: bool,
 }
 
 impl<'a> Countdown<'a> {
@@ -45,6 +46,7 @@ impl<'a> Countdown<'a> {
             seconds: full_seconds?,
             limit: BacklogLimit::Spool,
             is_estimated: false,
+            is_minimum: false,
         })
     }
 
@@ -54,6 +56,7 @@ impl<'a> Countdown<'a> {
             seconds: estimate.full_seconds?,
             limit: estimate.limit,
             is_estimated: true,
+            is_minimum: estimate.is_minimum,
         })
     }
 
@@ -70,11 +73,12 @@ impl<'a> Countdown<'a> {
             text += &format!(" of {}", self.agent);
         }
         if self.seconds == 0 && self.is_estimated {
-            text += " probably";
+            text += if self.is_minimum { " possibly" } else { " probably" };
         }
         text += &format!(" {state}");
         if (1..=MAX_DEADLINE_SECONDS).contains(&self.seconds) {
-            text += &format!(" in about {}", RoundedDuration(Duration::from_secs(self.seconds)));
+            let accuracy = if self.is_minimum { "at least" } else { "about" };
+            text += &format!(" in {accuracy} {}", RoundedDuration(Duration::from_secs(self.seconds)));
         }
         text
     }

@@ -179,7 +179,20 @@ pub(super) fn backlog_lines(status: &NodeStatus, link: &LinkStatusView) -> i64 {
         .peers
         .iter()
         .find(|peer| link.next_hops.iter().any(|next_hop| next_hop.name == peer.name));
-    source.and_then(|peer| peer.backlog_metrics).unwrap_or(0)
+    let Some(reported_lines) = source.and_then(|peer| peer.backlog_metrics) else {
+        return 0;
+    };
+
+    // The reports arrive with the batches, so they stop when the database does. The backlogs of the sites keep growing.
+    let database = link.next_hops.iter().find_map(|next_hop| next_hop.database.as_ref());
+    let backlogs = status
+        .site_backlogs
+        .iter()
+        .filter(|view| database.is_some() && view.database.as_ref() == database);
+    backlogs
+        .map(|view| view.backlog.metrics.cast_signed())
+        .reduce(i64::saturating_add)
+        .unwrap_or(reported_lines)
 }
 
 fn find_link_report<'a>(status: &'a NodeStatus, link: &str) -> Option<&'a SpoolLinkReport> {

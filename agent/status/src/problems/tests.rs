@@ -327,6 +327,18 @@ fn a_database_that_responds_is_not_reported_as_unreachable() {
 }
 
 #[test]
+fn old_metrics_that_pass_through_a_relay_within_seconds_are_no_backlog() {
+    let mut relay = status_with_link("up", HOUR_MS, "", graphite_next_hop());
+    relay
+        .peers
+        .push(PeerView { last_seen_ms: WallTime(NOW_MS), ..PeerView::default() });
+    relay.links[0].confirmed_per_second = 2_000_000.0;
+    relay.links[0].growth_per_second = 100.0;
+
+    assert_problems(relay, &[]);
+}
+
+#[test]
 fn a_slow_graphite_and_one_that_catches_up() {
     let slow = status_with_link("up", HOUR_MS, "", graphite_next_hop());
     let mut catching_up = slow.clone();
@@ -700,6 +712,7 @@ fn a_stopped_udp_sender_is_named_before_and_after_its_input_falls_quiet() {
 #[test]
 fn clients_that_send_garbage_or_the_old_passcode() {
     let client = |client: &str, kind, reason: &str| ClientErrorView {
+        counts_by_reason: Default::default(),
         queue_at: None,
         login: None,
         hint: None,
@@ -962,6 +975,7 @@ fn an_expired_certificate_is_one_problem() {
         backlog_oldest_ms: None,
     }];
     status.client_errors = vec![ClientErrorView {
+        counts_by_reason: Default::default(),
         queue_at: None,
         login: None,
         client: "192.0.2.7".to_owned(),

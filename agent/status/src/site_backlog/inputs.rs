@@ -118,6 +118,7 @@ impl BacklogInputs<'_> {
             // If this node is cut off, the site's metrics pile up here.
             if !outlook.is_estimated {
                 outlook.full_seconds = local.full_seconds;
+                outlook.is_minimum = local.is_minimum;
                 outlook.limit = local.limit;
             }
         }

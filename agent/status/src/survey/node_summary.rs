@@ -8,7 +8,6 @@ use line::InputKind;
 use serde::Serialize;
 use topology::text::truncate;
 
-use crate::events::{self, OutageEvent};
 use crate::next_hop::NextHopKind;
 use crate::problems::{self, Edge, ProblemKind, ProblemSubject, StatusProblem};
 use crate::site_backlog::SiteBacklog;
@@ -35,7 +34,6 @@ pub(super) struct SurveyedNodeSummary {
     pub(super) problems: Vec<StatusProblem>,
     pub(super) producers: Vec<ProducerSummary>,
     pub(super) edges: Vec<Edge>,
-    pub(super) events: Vec<OutageEvent>,
 }
 
 /// A node's statistics. Ages are measured by the node's own clock.
@@ -108,7 +106,6 @@ impl SurveyedNodeSummary {
             problems: worst_problems(status),
             producers: top_producers(status),
             edges: bounded_edges(status),
-            events: events::from_status(status),
         }
     }
 }

@@ -33,16 +33,15 @@ use super::node_summary::{MAX_PRODUCERS, ProducerSummary, SurveyedNodeStats};
 use super::rabbitmq::BrokerQueueStats;
 use super::results::SurveyResults;
 use crate::estimates::SpoolEstimate;
-use crate::events::{self, OutageEvent};
+use crate::incidents::LatestIncidents;
+use crate::names::MAX_LISTED_NAMES;
+pub use crate::names::format_name_list;
 use crate::problems::{
     Component, DeliveryGraph, ProblemKind, ProblemSubject, Severity, StatusProblem, attribute,
     group_late_sites,
 };
 use crate::site_backlog::SiteBacklog;
 use crate::{NodeKind, as_word};
-
-/// The maximum number of nodes named in one message.
-const MAX_LISTED_NAMES: usize = 3;
 
 /// The content of `/mesh.json`.
 #[derive(Debug, Serialize)]
@@ -71,8 +70,9 @@ pub struct MeshOverview {
     pub databases: Vec<MeshDatabaseView>,
     /// The links between the components.
     pub edges: Vec<MeshEdgeView>,
-    /// The latest outages and losses that the responding nodes have recorded, newest first.
-    events: Vec<OutageEvent>,
+    /// The latest incidents that the responding nodes know of.
+    #[serde(flatten)]
+    pub history: LatestIncidents,
     /// The top producers across all responding agents, largest first.
     producers: Vec<ProducerSummary>,
 }
@@ -274,7 +274,7 @@ impl MeshOverview {
             databases: databases::database_views(&nodes, &ratings),
             edges: edges::edge_views(&nodes, &graph, &ratings),
             nodes,
-            events: latest_events(&results),
+            history: results.history.latest(),
             producers: top_producers(results),
         }
     }
@@ -342,11 +342,6 @@ fn sort_worst_first(nodes: &mut [MeshNodeView], problems: &[MeshProblem]) {
         let has_remark = node.has_responded && !node.description.is_empty();
         (node.level, node.impact.is_affected, first_mention, !has_remark)
     });
-}
-
-fn latest_events(results: &SurveyResults<'_>) -> Vec<OutageEvent> {
-    let summaries = results.nodes.values().filter_map(|node| node.response.as_ref().ok());
-    events::merge(summaries.flat_map(|summary| summary.events.iter().cloned()))
 }
 
 /// The producers with the highest rates in the whole mesh, largest first.
@@ -498,25 +493,6 @@ fn skipped_nodes_problem(results: &SurveyResults<'_>) -> Option<MeshProblem> {
         text,
         remedy.to_owned(),
     ))
-}
-
-/// `a`, `a and b`, or `a, b, c and 2 more`.
-pub fn format_name_list(names: &[impl AsRef<str>]) -> String {
-    let mut items: Vec<_> = names
-        .iter()
-        .take(MAX_LISTED_NAMES)
-        .map(|name| name.as_ref().to_owned())
-        .collect();
-    if names.len() > MAX_LISTED_NAMES {
-        items.push(format!("{} more", names.len() - MAX_LISTED_NAMES));
-    }
-
-    let last = items.pop().unwrap_or_default();
-    if items.is_empty() {
-        last
-    } else {
-        format!("{} and {last}", items.join(", "))
-    }
 }
 
 fn rounded_duration(seconds: u64) -> RoundedDuration {

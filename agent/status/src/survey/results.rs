@@ -16,6 +16,7 @@ use super::rabbitmq::{self, RabbitMqClusterState};
 use crate::NodeStatus;
 use crate::estimates::SpoolEstimate;
 use crate::health::PeerHealthReport;
+use crate::incidents::IncidentHistory;
 use crate::site_backlog::SiteBacklogView;
 use crate::sites::WatermarkView;
 
@@ -32,6 +33,7 @@ pub struct SurveyResults<'r> {
     pub(super) nodes: HashMap<&'r str, SurveyedNode>,
     /// By name. Omits brokers that have no management API or did not respond in time.
     pub(super) brokers: HashMap<&'r str, Result<RabbitMqClusterState, NodeQueryError>>,
+    pub(super) history: IncidentHistory,
 }
 
 /// An agent or a consumer.
@@ -125,14 +127,15 @@ impl PeerContactReport {
 }
 
 impl<'r> SurveyResults<'r> {
-    /// Creates a survey in which no node has been queried yet.
-    pub fn new(roster: &'r MeshRoster) -> Self {
+    /// Creates a survey that begins at `now`.
+    pub fn new(roster: &'r MeshRoster, now: WallTime) -> Self {
         let nodes = roster
             .members
             .iter()
             .map(|member| (member.name.as_str(), SurveyedNode::new(member)))
             .collect();
-        Self { roster, nodes, brokers: HashMap::new() }
+        let history = IncidentHistory::for_mesh(roster.members.iter().map(|member| &member.name), now);
+        Self { roster, nodes, brokers: HashMap::new(), history }
     }
 
     /// Queries `members` in order, and all brokers. `on_status` receives each full status. On cancellation, the
@@ -143,7 +146,7 @@ impl<'r> SurveyResults<'r> {
         members: Vec<&RosterMember>,
         mut on_status: impl FnMut(NodeStatus),
     ) {
-        let Self { roster, nodes, brokers } = self;
+        let Self { roster, nodes, brokers, history } = self;
 
         let query_nodes = client.query_all(
             members,
@@ -151,6 +154,7 @@ impl<'r> SurveyResults<'r> {
             |member, response: Result<NodeStatus, NodeQueryError>| {
                 record_node_response(nodes, &member.name, response.as_ref());
                 if let Ok(status) = response {
+                    history.add_status(&status);
                     on_status(status);
                 }
             },
@@ -182,6 +186,9 @@ impl<'r> SurveyResults<'r> {
     /// Records a result that was obtained without a connection.
     pub fn record_local_response(&mut self, name: &str, response: Result<&NodeStatus, &NodeQueryError>) {
         record_node_response(&mut self.nodes, name, response);
+        if let Ok(status) = response {
+            self.history.add_status(status);
+        }
     }
 
     /// Discounts loopback failures for nodes that run on another machine.

@@ -342,6 +342,34 @@ fn a_link_is_not_down_since_a_time_in_the_future() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_silent_failure_begins_at_the_last_receipt() {
+    for (kind, failed_ms, since_ms) in [
+        (LinkErrorKind::PacketsDropped, 30_000, 5000),
+        (LinkErrorKind::PacketsDropped, 635_000, 600_000),
+        (LinkErrorKind::Other, 30_000, 30_000),
+    ] {
+        let rig = new_fixture();
+        rig.watch.on_connected(false);
+        rig.set_time(5000).on_confirmed(&sent_batch(1, 0), Duration::ZERO);
+
+        rig.set_time(failed_ms)
+            .on_failure(&SinkError::Upstream("failed".to_owned(), kind), false);
+        assert_eq!(rig.state(), (LinkState::Down, since_ms));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_does_not_show_the_error_of_an_earlier_outage() {
+    let rig = new_fixture();
+    rig.watch.on_failure(&connection_lost(), false);
+    rig.watch.on_connected(false);
+    send_and_wait(&rig, 1, 30).await;
+
+    let status = rig.watch.status();
+    assert_eq!((status.state, status.last_error), (LinkState::Stalled, None));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stall_continues_after_a_reload() {
     let rig = new_fixture();
     rig.watch.on_connected(false);

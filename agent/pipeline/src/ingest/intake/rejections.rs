@@ -16,11 +16,7 @@ impl Intake {
         from: &LineSenderIdentity,
         lines: &mut ValidatedLines,
     ) -> Vec<NewDeadLetter> {
-        if let Some(last) = lines.rejected.last() {
-            self.0
-                .client_errors
-                .on_lines_rejected(from, lines.rejected_count(), last);
-        }
+        self.0.client_errors.on_lines_rejected(from, lines);
         self.take_dead_letters(from, lines)
     }
 

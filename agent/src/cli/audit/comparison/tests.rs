@@ -116,6 +116,34 @@ consumers: { c: { host: c, from: mq, graphite: [g] }, d: { host: d, from: mq, gr
 }
 
 #[test]
+fn acknowledgements_count_for_a_consumer_that_was_replaced() {
+    let mesh = "mesh: m\nbrokers: { mq: { urls: [stomp://mq] } }\nagents: { us: { forward: { to: mq } } }
+consumers: { c: { host: c, from: mq, graphite: [g] } }";
+    let summary = |acknowledged_by: &[&str]| {
+        let mut us = audit_records(epoch_seqs("us", [6]), [("confirmed by mq", epoch_seqs("us", 1..=6))]);
+        us.acknowledged_by = acknowledged_by.iter().map(|&name| name.to_owned()).collect();
+        let mut consumer = audit_records(epoch_seqs("us", []), [("us", epoch_seqs("us", 4..=5))]);
+        consumer.created_ms = Some(WallTime(1));
+
+        let records = [("us".to_owned(), us), ("c".to_owned(), consumer)].into();
+        MeshAuditReconciler::new(&Topology::parse(mesh).unwrap(), &records, &records)
+            .findings()
+            .remove(1)
+            .summary
+    };
+
+    assert_eq!(
+        summary(&[]),
+        "6 batches confirmed: 2 accepted, 4 not consumed (queued or lost at the broker)"
+    );
+    assert_eq!(
+        summary(&["mq"]),
+        "6 batches confirmed: 2 accepted, 3 acknowledged by a reader whose records are gone, \
+         1 not consumed (queued or lost at the broker)"
+    );
+}
+
+#[test]
 fn a_batch_that_is_gone_from_a_spool_is_named() {
     let mut accounts = healthy_records();
     accounts.get_mut("us").unwrap().kept = [epoch_seqs("us", [10, 12])].into();

@@ -114,6 +114,7 @@ struct AcceptedBatch {
 
 pub(super) struct ReferenceDeployment {
     topology: Mesh,
+    sites: Vec<&'static str>,
     broker: Arc<Mutex<SimulatedBroker>>,
     /// Each host has its own path to Graphite, which also records the lines that arrive through it.
     hosts: BTreeMap<&'static str, SimulatedHost<SimulatedBrokerConnector>>,
@@ -144,16 +145,22 @@ impl ReferenceDeployment {
         Self::start_with(TOPOLOGY, 1).await
     }
 
-    /// Starts a variant of the deployment. Each site accepts `batches_per_tick` batches at regular intervals.
+    /// Starts a variant of the deployment, which may have further sites. Each site accepts `batches_per_tick` batches at regular intervals.
     pub(super) async fn start_with(topology: &str, batches_per_tick: u32) -> Self {
         let dir = create_spool_dir();
         let broker = Arc::new(Mutex::new(SimulatedBroker::default()));
         broker.lock().behaviour.has_heartbeats = true;
 
+        let topology = Topology::parse(topology).unwrap();
+        let mut sites = SITES.to_vec();
+        for agent in topology.agents.iter().filter(|agent| !SITES.contains(&&*agent.name)) {
+            sites.push(agent.name.clone().leak());
+        }
+
         let mut hosts = BTreeMap::new();
         let mut clock_errors_ms = BTreeMap::new();
-        for name in CONSUMERS.into_iter().chain(SITES) {
-            let latency = if SITES.contains(&name) {
+        for name in CONSUMERS.into_iter().chain(sites.clone()) {
+            let latency = if sites.contains(&name) {
                 WAN_LATENCY
             } else {
                 LAN_LATENCY
@@ -175,7 +182,8 @@ impl ReferenceDeployment {
         }
 
         let mut deployment = Self {
-            topology: Topology::parse(topology).unwrap(),
+            topology,
+            sites,
             broker,
             hosts,
             clock_errors_ms,
@@ -276,6 +284,11 @@ impl ReferenceDeployment {
         }
     }
 
+    /// The time on the hosts whose clocks are right.
+    pub(super) fn now(&self) -> WallTime {
+        self.hosts[US].clock.now()
+    }
+
     /// The node `name`, unless it is dead or hung.
     fn live_node(&self, name: &str) -> Option<&SimulatedNode> {
         self.nodes.get(name).filter(|node| !node.process.is_closed())
@@ -314,7 +327,7 @@ impl ReferenceDeployment {
     async fn accept_batches(&mut self, start: Instant, batches: Range<u32>) {
         for batch in batches {
             sleep_until(start + TICK * batch / self.batches_per_tick).await;
-            for site in 0..SITES.len() {
+            for site in 0..self.sites.len() {
                 self.accept_batch(site).await;
             }
         }
@@ -329,22 +342,24 @@ impl ReferenceDeployment {
     }
 
     async fn accept_batch(&mut self, site: usize) {
-        let Some(node) = self.live_node(SITES[site]) else {
+        let Some(node) = self.live_node(self.sites[site]) else {
             return;
         };
 
         let numbers = self.accepted_lines..self.accepted_lines + LINES_PER_BATCH;
-        let text: String = numbers.map(|number| site_sample(site, number)).collect();
+        let text: String = numbers
+            .map(|number| site_sample(site % SITES.len(), number))
+            .collect();
         let batch = RawBatch {
             raw: text.into_bytes(),
             lines: LINES_PER_BATCH.try_into().unwrap(),
-            accepted_at: TimeRange::from_instant(self.hosts[SITES[site]].clock.now()),
+            accepted_at: TimeRange::from_instant(self.hosts[self.sites[site]].clock.now()),
             ..RawBatch::default()
         };
         node.spool.write(batch.seal(0)).await.unwrap();
 
         self.unread_batches.push(AcceptedBatch {
-            site: SITES[site],
+            site: self.sites[site],
             first_line: self.accepted_lines,
             accepted_at: Instant::now(),
         });
@@ -447,7 +462,7 @@ impl ReferenceDeployment {
         roster: &'r MeshRoster,
         responses: &BTreeMap<&str, NodeStatus>,
     ) -> SurveyResults<'r> {
-        let mut results = SurveyResults::new(roster);
+        let mut results = SurveyResults::new(roster, self.hosts[surveyor].clock.now());
         for &name in self.hosts.keys() {
             if name != surveyor
                 && let Some(error) = self.query_error(surveyor, name)

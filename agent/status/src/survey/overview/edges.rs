@@ -110,7 +110,8 @@ fn level_without_fault(edge: &Edge, node: &MeshNodeView) -> HealthLevel {
         .find(|link| Some(&link.name) == edge.link.as_ref())
     {
         Some(link) => !link.state.is_failing(),
-        None => node.level == HealthLevel::Ok,
+        // A node that is heard has a working link, whatever else is wrong with it.
+        None => node.level == HealthLevel::Ok || node.backlog.is_some_and(|backlog| !backlog.is_estimated()),
     };
     if is_ok { HealthLevel::Ok } else { HealthLevel::Unknown }
 }

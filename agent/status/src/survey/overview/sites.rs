@@ -7,18 +7,21 @@ use crate::problems::{Component, Finding, ProblemKind};
 use crate::sites::SiteWatermarkStatus;
 use crate::survey::results::SurveyResults;
 
-/// Returns a finding for each late watermark, and marks the unreachable sites whose watermarks are current as heard.
+/// Returns a finding for each late watermark, and marks the unreachable sites whose watermarks advance as heard.
 pub(super) fn assess_sites_by_watermark(
     results: &SurveyResults<'_>,
     nodes: &mut [MeshNodeView],
 ) -> Vec<Finding> {
     let mut current_sites = HashSet::new();
     let mut current_in_group = HashSet::new();
+    let mut recovering_sites = HashSet::new();
     for writer in &results.roster.members {
         for (key, watermark) in &results.nodes[writer.name.as_str()].watermarks {
             if watermark.state == SiteWatermarkStatus::Current && !watermark.is_copy {
                 current_sites.insert(&watermark.origin);
                 current_in_group.extend(writer.consumer_group.as_ref().map(|group| (group, key)));
+            } else if watermark.eta_seconds.is_some() && !watermark.is_copy {
+                recovering_sites.insert(&watermark.origin);
             }
         }
     }
@@ -42,12 +45,15 @@ pub(super) fn assess_sites_by_watermark(
     }
 
     for site in nodes {
-        if site.is_unobserved() && current_sites.contains(&site.name) {
-            site.set_state(
-                HealthLevel::Ok,
-                MeshNodeState::Heard,
-                "not queried; its watermark is current".to_owned(),
-            );
+        let evidence = if current_sites.contains(&site.name) {
+            "its watermark is current"
+        } else if recovering_sites.contains(&site.name) {
+            "it is catching up"
+        } else {
+            continue;
+        };
+        if site.is_unobserved() {
+            site.set_state(HealthLevel::Ok, MeshNodeState::Heard, format!("not queried; {evidence}"));
         }
     }
     findings

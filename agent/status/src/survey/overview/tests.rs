@@ -34,7 +34,7 @@ consumers:
 
 /// A survey in which all nodes are healthy.
 fn healthy_results(roster: &MeshRoster) -> SurveyResults<'_> {
-    let mut results = SurveyResults::new(roster);
+    let mut results = SurveyResults::new(roster, WallTime(NOW_MS));
     for member in &roster.members {
         record_status(&mut results, &member.name, json!({}));
     }
@@ -151,12 +151,15 @@ fn past_outages_and_losses_of_all_nodes_are_listed_once() {
 
     let overview = MeshOverview::from_results("m", results, WallTime(NOW_MS));
 
+    let incidents: Vec<_> = overview
+        .history
+        .incidents
+        .iter()
+        .map(|incident| (incident.first_ms.0, incident.is_loss, &*incident.text))
+        .collect();
     assert_eq!(
-        json!(overview.events),
-        json!([
-            { "first_ms": 30, "last_ms": 40, "is_loss": false, "text": "link mq of us was down; peak backlog 9 metrics" },
-            { "first_ms": 10, "last_ms": 20, "is_loss": true, "text": "agent us was not running" },
-        ])
+        incidents,
+        [(30, false, "link mq of us was down; peak backlog 9 metrics"), (10, true, "us was not running")]
     );
 }
 

@@ -63,7 +63,7 @@ impl Mesh {
     /// Surveys the mesh.
     fn survey(&self) -> MeshOverview {
         let roster = roster();
-        let mut results = SurveyResults::new(&roster);
+        let mut results = SurveyResults::new(&roster, WallTime(NOW_MS));
         for member in &roster.members {
             record_failure(&mut results, &member.name, NodeQueryErrorKind::NotExposed);
         }

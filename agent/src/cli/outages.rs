@@ -118,7 +118,7 @@ pub(super) fn run(arguments: &OutagesArguments) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Queries all nodes. A node on this host that does not respond over HTTP may have its control socket, or at least its spool.
+/// Queries all nodes. A node on this host needs no HTTP listener, and need not be running.
 fn fetch_mesh_history(topology: &Path, tls: &TlsArguments) -> Result<IncidentHistory, CliError> {
     let mesh = load_topology(topology)?;
     let members = mesh.roster().members;
@@ -132,12 +132,7 @@ fn fetch_mesh_history(topology: &Path, tls: &TlsArguments) -> Result<IncidentHis
     }
 
     for node in mesh.nodes().filter(|node| errors.contains_key(node.name)) {
-        let dir = node_dir(node);
-        let status = match query_agent(&dir, &ControlRequest::Status) {
-            Ok(Some(status)) => Ok(status),
-            Ok(None) | Err(_) => read_stored_status(&dir),
-        };
-        if let Ok(status) = status
+        if let Ok(status) = read_local_status(&node_dir(node))
             && status.name == node.name
         {
             history.add_status(&status);
@@ -150,7 +145,7 @@ fn fetch_mesh_history(topology: &Path, tls: &TlsArguments) -> Result<IncidentHis
 fn fetch_selected_nodes(arguments: &OutagesArguments) -> Result<Vec<NodeStatus>, CliError> {
     let OutagesArguments { node, topology, dir, url, tls, .. } = arguments;
     if let Some(dir) = dir {
-        return Ok(vec![read_stored_status(dir)?]);
+        return Ok(vec![read_local_status(dir)?]);
     }
 
     let topology = topology.as_deref().unwrap_or(Path::new(DEFAULT_TOPOLOGY_FILE));
@@ -185,11 +180,15 @@ pub(super) fn read_local_spools(
     }
 
     ensure!(!dirs.is_empty(), "no readable spool found in {STATE_ROOT_DIR}");
-    dirs.iter().map(|dir| read_stored_status(dir)).collect()
+    dirs.iter().map(|dir| read_local_status(dir)).collect()
 }
 
-/// The parts of a node's status that are stored in `dir`.
-fn read_stored_status(dir: &Path) -> anyhow::Result<NodeStatus> {
+/// The status of the node that runs in `dir`, or else the parts of it that are stored there.
+fn read_local_status(dir: &Path) -> anyhow::Result<NodeStatus> {
+    if let Ok(Some(status)) = query_agent(dir, &ControlRequest::Status) {
+        return Ok(status);
+    }
+
     let spool = ReadOnlySpool::open(dir)?;
     let name = spool.owner()?;
     let losses = spool.losses()?;
@@ -203,6 +202,7 @@ fn read_stored_status(dir: &Path) -> anyhow::Result<NodeStatus> {
         unverified: UnverifiedRange::sort_and_dedup(evicted_ranges.chain(watermarks.unverified_ranges())),
         spool_created_ms: watermarks.spool_created_ms,
         kind: sites.kind.unwrap_or_default(),
+        origin_clocks: sites.origin_clocks.clone(),
         gaps: sites.into_gaps(),
         downtimes: watermarks.downtimes,
         records: watermarks.records,

@@ -16,6 +16,7 @@ use forwarder::{ClockOffset, WallTime};
 use serde::Serialize;
 use topology::humanize::format_count;
 
+use self::reports::convert_times;
 pub(crate) use self::reports::own_record;
 use crate::losses::format_date_time;
 use crate::names::format_name_list;
@@ -24,6 +25,8 @@ use crate::{NodeKind, NodeStatus};
 /// The pages list this many losses and as many other incidents, so that many delays cannot hide a loss.
 const MAX_INCIDENTS_PER_KIND: usize = 20;
 const MAX_NAMED_SITES: usize = 100;
+/// The losses of this many nodes stay on the list after their removal from the topology.
+const MAX_REMOVED_NODES: usize = 100;
 /// The maximum number of reports that the history of a mesh keeps in its records, and again in its observations.
 const MAX_REPORTS: usize = 50_000;
 
@@ -80,6 +83,10 @@ pub struct IncidentHistory {
     records: BTreeMap<String, NodeRecord>,
     /// What the nodes have observed about other nodes, with the names of the latter.
     observations: Vec<(String, FaultReport)>,
+    /// The nodes that have supplied their own record.
+    queried_nodes: BTreeSet<String>,
+    /// The agents that send their record with every watermark. Those further upstream take turns.
+    senders: BTreeSet<String>,
     consumers: BTreeSet<String>,
 }
 
@@ -117,10 +124,19 @@ impl IncidentHistory {
             relayed_sites: reports::upstream_sites(status),
             ..own_record(status)
         };
-        self.add_record(&status.name, own_record, offset);
+        self.add_record(&status.name, own_record, offset, true);
+        self.queried_nodes.insert(status.name.clone());
+        self.senders.extend(
+            status
+                .peers
+                .iter()
+                .map(|peer| peer.name.clone())
+                .filter(|name| self.expected_nodes.contains(name)),
+        );
+
         for (node, record) in &status.records {
             let node_offset = status.origin_clocks.get(node).copied().unwrap_or_default();
-            self.add_record(node, record.clone(), ClockOffset(offset.0.saturating_add(node_offset.0)));
+            self.add_record(node, record.clone(), ClockOffset(offset.0.saturating_add(node_offset.0)), false);
         }
 
         for (node, mut report) in reports::observations(status) {
@@ -134,8 +150,10 @@ impl IncidentHistory {
     }
 
     /// Adds a copy of the record of `node`, whose clock is ahead by `offset`.
-    fn add_record(&mut self, node: &str, mut record: NodeRecord, offset: ClockOffset) {
-        if !self.expected_nodes.contains(node) {
+    fn add_record(&mut self, node: &str, mut record: NodeRecord, offset: ClockOffset, is_original: bool) {
+        if !self.expected_nodes.contains(node)
+            && self.records.len() >= self.expected_nodes.len() + MAX_REMOVED_NODES
+        {
             return;
         }
 
@@ -146,13 +164,19 @@ impl IncidentHistory {
         }
 
         if let Some(other) = self.records.remove(node) {
-            record = merge_copies(record, other);
+            let is_better =
+                is_original || (!self.queried_nodes.contains(node) && record.until_ms >= other.until_ms);
+            record = if is_better {
+                merge_copies(record, other)
+            } else {
+                merge_copies(other, record)
+            };
         }
         record.reports.sort_by_key(FaultReport::retention_order);
         let excess = record
             .reports
             .len()
-            .saturating_sub(MAX_REPORTS / self.expected_nodes.len());
+            .saturating_sub(MAX_REPORTS / self.expected_nodes.len().max(1));
         record.reports.truncate(record.reports.len() - excess);
         record.reports.shrink_to_fit();
         record.total = record.total.saturating_sub(excess);
@@ -184,9 +208,16 @@ impl IncidentHistory {
         LatestIncidents { incidents, summary }
     }
 
-    /// The nodes whose record is absent, or lacks some reports.
+    /// The nodes whose record is absent, lacks some reports, or has stopped arriving.
     pub fn missing_records(&self) -> Vec<&str> {
-        let is_missing = |node: &&String| !self.records.get(*node).is_some_and(NodeRecord::is_complete);
+        let is_missing = |node: &&String| {
+            let Some(record) = self.records.get(*node) else {
+                return true;
+            };
+            let is_outdated =
+                self.senders.contains(*node) && self.now.since(record.until_ms) > LATE_THRESHOLD;
+            !self.queried_nodes.contains(*node) && (is_outdated || !record.is_complete())
+        };
         self.expected_nodes
             .iter()
             .filter(is_missing)
@@ -237,7 +268,12 @@ impl IncidentHistory {
         if unverified > 0 {
             doubts.push(format!("{} unverified", format_count(unverified, "incident is", "incidents are")));
         }
-        doubts.extend(describe_records(&self.missing_records(), "is missing", "are missing"));
+        let (incomplete, absent): (Vec<_>, Vec<_>) = self
+            .missing_records()
+            .into_iter()
+            .partition(|node| self.records.contains_key(*node));
+        doubts.extend(describe_records(&absent, "is missing", "are missing"));
+        doubts.extend(describe_records(&incomplete, "is incomplete", "are incomplete"));
         doubts.extend(describe_records(&self.late_records(incidents, start), "begins later", "begin later"));
 
         match (doubts.join(" and "), lost_metrics) {
@@ -277,34 +313,15 @@ fn describe_records(nodes: &[&str], singular: &str, plural: &str) -> Option<Stri
     }
 }
 
-/// Combines two copies of one record. The later copy counts, and the other one adds what the later one cannot have.
-fn merge_copies(first: NodeRecord, second: NodeRecord) -> NodeRecord {
-    let (mut later, earlier) = if first.until_ms >= second.until_ms {
-        (first, second)
-    } else {
-        (second, first)
-    };
-
-    let is_complete = later.is_complete();
-    let known_reports: BTreeSet<_> = later
+/// Adds to the `better` copy of a record what only the `other` copy has.
+fn merge_copies(mut better: NodeRecord, mut other: NodeRecord) -> NodeRecord {
+    let known_ids: BTreeSet<_> = better.reports.iter().map(FaultReport::id).collect();
+    let is_complete = better.is_complete();
+    other
         .reports
-        .iter()
-        .map(|report| (report.first_ms, report.kind))
-        .collect();
-    for report in earlier.reports {
-        let may_be_absent = !is_complete || !later.is_current(&report);
-        if may_be_absent && !known_reports.contains(&(report.first_ms, report.kind)) {
-            later.reports.push(report);
-        }
-    }
-    later.relayed_sites.extend(earlier.relayed_sites);
-    later
-}
+        .retain(|report| !known_ids.contains(&report.id()) && (!is_complete || better.keeps_absent(report)));
 
-fn convert_times(report: &mut FaultReport, offset: ClockOffset) {
-    if report.first_ms != WallTime::EPOCH {
-        report.first_ms = to_local_time(report.first_ms, offset);
-    }
-    report.last_ms = report.last_ms.map(|time| to_local_time(time, offset));
-    report.closed_ms = report.closed_ms.map(|time| to_local_time(time, offset));
+    better.reports.extend(other.reports);
+    better.relayed_sites.extend(other.relayed_sites);
+    better
 }

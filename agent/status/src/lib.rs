@@ -301,6 +301,9 @@ pub struct LinkStatusView {
     /// Whether that limit is holding back a backlog or a replay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_paced: bool,
+    /// Whether the default pace is holding back a backlog, even if that grows. Only used locally.
+    #[serde(skip)]
+    pub is_at_default_pace: bool,
     /// The quality of the network path, if it has been measured recently.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<NetworkPathView>,
@@ -490,6 +493,8 @@ impl LinkStatusView {
             catch_up_floor: status.catch_up.floor,
             // The pace allows more than the ingest rate, so it does not explain a backlog that grows.
             is_paced: status.catch_up.is_holding_back && growth_per_second == 0.0,
+            is_at_default_pace: status.catch_up.is_holding_back
+                && status.catch_up.limit.is_some_and(CatchUpLimit::is_default_pace),
             network,
             traffic: forecast.traffic(watch.name(), status.traffic),
             last_error: status.last_error,

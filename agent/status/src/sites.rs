@@ -13,7 +13,9 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use delivery::{Arrivals, SiteWatermark, UnverifiedDeliveryReason, WatermarkSnapshot, to_local_time};
+use delivery::{
+    Arrivals, ClockOffsets, SiteWatermark, UnverifiedDeliveryReason, WatermarkSnapshot, to_local_time,
+};
 use forwarder::{ClockReading, TimeRange};
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +49,9 @@ pub struct SavedSiteHistory {
     /// The role of the node that has saved this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<NodeKind>,
+    /// The skewed clocks among its origins.
+    #[serde(rename = "origin_clocks_ms", skip_serializing_if = "BTreeMap::is_empty")]
+    pub origin_clocks: ClockOffsets,
     /// By name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) peers: BTreeMap<String, SavedPeer>,
@@ -192,6 +197,8 @@ fn observe_site(
         watermark: site.sendable_until,
         clock_lag,
         is_hidden_by_local_outage: is_source_inaudible || (is_database_down && !has_seen_site_fail),
+        is_feed_late: !late_sources.is_empty(),
+        has_seen_site_fail,
     }
 }
 

@@ -129,6 +129,11 @@ impl PathMeter {
     /// Records only the traffic of a `connection`, which has this `state` now.
     pub(crate) fn record_traffic(&self, connection: &mut MeteredConnection, state: &TcpState) {
         let previous = std::mem::replace(&mut connection.latest, *state);
+        // The kernel also counts the attempts that a local firewall drops.
+        if state.unacknowledged_bytes > 0 && state.since_acknowledged >= MIN_OUTAGE {
+            return;
+        }
+
         let headers = |packets: u32, previous: u32| HEADER_BYTES * u64::from(packets.wrapping_sub(previous));
 
         let traffic = &mut self.traffic.lock();

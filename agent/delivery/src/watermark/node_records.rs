@@ -1,8 +1,10 @@
 //! Carries each agent's record of its outages and losses to the nodes downstream, which store it.
 //!
 //! A watermark has space for only a few reports, so a record travels in pages. A page lists all reports that began in one
-//! period, and replaces that period in the receiver's copy. The pages repeat forever. A count that has grown, a loss that
-//! was revoked and a receiver with a new disk therefore need no messages of their own.
+//! period, and replaces that period in the receiver's copy. The pages repeat forever. A count that has grown, a doubt that
+//! was resolved and a receiver with a new disk therefore need no messages of their own.
+//!
+//! A counted loss is never removed, because its sender may only have forgotten it, as after the restore of a backup.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::WatermarkTracker;
 use crate::replay::message::is_zero;
+use crate::timeouts::FEED_LAG_THRESHOLD;
 
 /// The maximum number of reports that a node stores for all other nodes together.
 const MAX_STORED_REPORTS: usize = 5000;
@@ -23,6 +26,8 @@ const REPORTS_PER_PAGE: usize = 3;
 const PAGES_PER_KIND: usize = 2;
 /// A record counts as changed for this long, so that every competing consumer gets its newest page.
 const CHANGE_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// A page that is older than its predecessor by less than this was overtaken. Otherwise its sender's clock was set back.
+const MAX_REORDERING: Duration = FEED_LAG_THRESHOLD;
 
 /// One node's observation of a fault, or of its effects. The times are on that node's clock.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,10 +41,16 @@ pub struct FaultReport {
     /// The broker, agent or database that is concerned, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remote: String,
+    /// Whether `remote` is a database.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub is_database: bool,
     /// What happened, without the names above.
     pub text: String,
     /// When it began. For a loss, this is when the first lost metric was accepted.
     pub first_ms: WallTime,
+    /// For a loss, when the first metric was dropped. Unlike `first_ms`, this never changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dropped_ms: Option<WallTime>,
     /// When it ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_ms: Option<WallTime>,
@@ -63,9 +74,19 @@ impl FaultReport {
         self.lost > 0 || self.is_unverified
     }
 
+    /// The time that orders the reports of a node.
+    pub fn sort_time(&self) -> WallTime {
+        self.dropped_ms.unwrap_or(self.first_ms)
+    }
+
+    /// Identifies the report in all copies of its record.
+    pub fn id(&self) -> (WallTime, FaultKind, &str) {
+        (self.sort_time(), self.kind, &self.link)
+    }
+
     /// Sorts reports by how long they should be kept: losses first, and then the newest.
     pub fn retention_order(&self) -> impl Ord + use<> {
-        (!self.is_loss(), Reverse(self.first_ms))
+        (!self.is_loss(), Reverse(self.sort_time()))
     }
 }
 
@@ -73,10 +94,10 @@ impl FaultReport {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FaultKind {
+    /// A node was not running.
+    Downtime,
     /// A link delivered nothing.
     Outage,
-    /// An agent was not running.
-    Downtime,
     /// A database may have lost what it had read.
     Break,
     /// An agent rejected its producers.
@@ -85,7 +106,7 @@ pub enum FaultKind {
     Unverified,
     /// Metrics were late.
     Delay,
-    /// A backlog reached a limit, which dropped metrics.
+    /// A limit or a command dropped metrics from a backlog.
     Overflow,
     /// Metrics are missing for any other reason.
     #[default]
@@ -117,8 +138,13 @@ impl NodeRecord {
         self.current_reports().count() >= self.total
     }
 
+    /// Whether `report` stays on record although a later copy lacks it.
+    pub fn keeps_absent(&self, report: &FaultReport) -> bool {
+        report.lost > 0 || !self.is_current(report)
+    }
+
     /// Whether `report` is from the spool that the node has now.
-    pub fn is_current(&self, report: &FaultReport) -> bool {
+    fn is_current(&self, report: &FaultReport) -> bool {
         report.closed_ms.is_none_or(|time| time >= self.since_ms)
     }
 
@@ -136,7 +162,7 @@ impl NodeRecord {
         let boundary = |page: usize| {
             self.current_reports()
                 .nth(page * REPORTS_PER_PAGE)
-                .map(|report| report.first_ms)
+                .map(FaultReport::sort_time)
         };
 
         let mut page = RecordPage {
@@ -175,8 +201,8 @@ pub(super) struct RecordPage {
 impl RecordPage {
     fn covers(&self, report: &FaultReport) -> bool {
         self.record.is_current(report)
-            && self.after_ms.is_none_or(|time| report.first_ms > time)
-            && self.latest_ms.is_none_or(|time| report.first_ms <= time)
+            && self.after_ms.is_none_or(|time| report.sort_time() > time)
+            && self.latest_ms.is_none_or(|time| report.sort_time() <= time)
     }
 }
 
@@ -194,12 +220,16 @@ impl NodeRecords {
     pub(super) fn insert_page(&mut self, mut page: RecordPage, now: WallTime) {
         let max_reports = MIN_REPORTS_PER_NODE.max(MAX_STORED_REPORTS / (self.records.len() + 1));
         let record = self.records.entry(page.node.clone()).or_default();
-        if page.record.until_ms < record.until_ms.min(now) {
+        if (record.until_ms - MAX_REORDERING..record.until_ms).contains(&page.record.until_ms) {
             return;
         }
 
         let mut reports = std::mem::take(&mut page.record.reports);
-        let replaced: Vec<_> = record.reports.extract_if(.., |report| page.covers(report)).collect();
+        let is_replaced = |old: &mut FaultReport| {
+            reports.iter().any(|new| new.id() == old.id())
+                || (page.covers(old) && !page.record.keeps_absent(old))
+        };
+        let replaced: Vec<_> = record.reports.extract_if(.., is_replaced).collect();
         if replaced != reports {
             self.changed_at.insert(page.node, now);
         }
@@ -207,7 +237,7 @@ impl NodeRecords {
         reports.append(&mut record.reports);
         reports.sort_by_key(FaultReport::retention_order);
         reports.truncate(max_reports);
-        reports.sort_by_key(|report| Reverse(report.first_ms));
+        reports.sort_by_key(|report| Reverse(report.sort_time()));
         *record = NodeRecord { reports, relayed_sites: BTreeSet::new(), ..page.record };
 
         // The reports that do not fit are not awaited.
@@ -303,7 +333,6 @@ mod tests {
         let report = |&time| FaultReport {
             first_ms: WallTime(time),
             closed_ms: Some(WallTime(time)),
-            lost: 1,
             ..FaultReport::default()
         };
         NodeRecord {
@@ -345,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revoked_loss_is_removed_and_a_late_page_does_not_bring_it_back() {
+    fn a_resolved_report_is_removed_and_a_late_page_does_not_bring_it_back() {
         let mut receiver = NodeRecords::default();
         for (times, until_ms) in [(&[9, 5, 3, 2][..], 100), (&[9, 3], 200), (&[9, 5, 3, 2], 100)] {
             transfer(&record(times, until_ms), &mut receiver, 1);
@@ -354,7 +383,33 @@ mod tests {
     }
 
     #[test]
-    fn the_losses_of_a_replaced_spool_stay_on_record() {
+    fn a_loss_counts_once_whatever_happens_to_its_senders_clock_and_files() {
+        let with_loss = |lost, since_ms, until_ms| {
+            let mut record = NodeRecord { since_ms: WallTime(since_ms), ..record(&[5], until_ms) };
+            record.reports[0].lost = lost;
+            record.reports[0].closed_ms = Some(WallTime(since_ms));
+            record
+        };
+
+        let mut receiver = NodeRecords::default();
+        for (sent, expected) in [
+            (with_loss(10, 5, 9_000_000), 10),
+            (with_loss(20, 5, 100), 20),
+            (with_loss(30, 50, 200), 30),
+            (record(&[], 300), 30),
+        ] {
+            transfer(&sent, &mut receiver, 1);
+            let counts: Vec<_> = receiver.records["dmz"]
+                .reports
+                .iter()
+                .map(|report| report.lost)
+                .collect();
+            assert_eq!(counts, [expected]);
+        }
+    }
+
+    #[test]
+    fn the_reports_of_a_replaced_spool_stay_on_record() {
         let mut receiver = NodeRecords::default();
         transfer(&record(&[5], 100), &mut receiver, 1);
         transfer(&NodeRecord { since_ms: WallTime(150), ..record(&[], 200) }, &mut receiver, 1);

@@ -70,13 +70,20 @@ fn find_cause(groups: &[Group<'_>], part: Part<'_>, history: &IncidentHistory) -
     let Part { node, report } = part;
     let causes = groups.iter().enumerate().filter(|(_, group)| group.overlaps(report));
     let causes = causes.filter(|(_, group)| match (report.kind, group.kind()) {
+        (FaultKind::Outage, FaultKind::Downtime) => {
+            group.has_node(&report.remote) && group.has_period_of(report)
+        }
         (FaultKind::Break, FaultKind::Outage) => {
             group.has_node(node) || group.report().remote == report.remote
         }
         (FaultKind::Break, FaultKind::Downtime) => group.has_node(node),
-        (FaultKind::Rejecting | FaultKind::Overflow, FaultKind::Outage)
-        | (FaultKind::Overflow, FaultKind::Rejecting | FaultKind::Delay) => group.carries(node, history),
-        (FaultKind::Delay, kind) => kind < FaultKind::Delay && group.carries(node, history),
+        (FaultKind::Rejecting | FaultKind::Overflow, FaultKind::Downtime | FaultKind::Outage)
+        | (FaultKind::Overflow, FaultKind::Rejecting | FaultKind::Delay) => {
+            group.carries(node, history) && !group.is_on_other_route(part)
+        }
+        (FaultKind::Delay, kind) => {
+            kind < FaultKind::Delay && group.carries(node, history) && !group.is_on_other_route(part)
+        }
         _ => false,
     });
     if report.kind != FaultKind::Delay {
@@ -139,6 +146,24 @@ impl<'a> Group<'a> {
                 .is_some_and(|record| record.relayed_sites.contains(site))
         };
         self.has_node(site) || self.causes.iter().any(relays)
+    }
+
+    /// Whether the fault concerns another database than `part`, or another link of its node.
+    fn is_on_other_route(&self, Part { node, report }: Part<'_>) -> bool {
+        let own_report = self.report();
+        let is_other_database =
+            own_report.is_database && report.is_database && own_report.remote != report.remote;
+        let is_other_link = |cause: &Part<'_>| {
+            cause.node == node
+                && !cause.report.link.is_empty()
+                && !report.link.is_empty()
+                && cause.report.link != report.link
+        };
+        is_other_database || self.causes.iter().all(is_other_link)
+    }
+
+    fn has_period_of(&self, report: &FaultReport) -> bool {
+        report.first_ms >= self.first - TOLERANCE && is_near(or_never(report.last_ms), self.last)
     }
 
     fn overlaps(&self, report: &FaultReport) -> bool {
@@ -220,9 +245,12 @@ impl<'a> Group<'a> {
         }
         let lost_metrics = lost_by_node.values().copied().fold(0, u64::saturating_add);
 
-        let is_unverified = self
-            .parts()
-            .any(|part| part.report.is_unverified || history.lacks_record_of(*part));
+        // Until a gap without a known cause is filled, its site may be dead.
+        let has_open_gap = |part: &Part<'_>| part.report.link.is_empty() && part.report.closed_ms.is_none();
+        let is_unverified = (self.kind() == FaultKind::Delay && self.causes.iter().any(has_open_gap))
+            || self
+                .parts()
+                .any(|part| part.report.is_unverified || history.lacks_record_of(*part));
         let lost = match (lost_metrics, is_unverified) {
             (0, false) => "nothing".to_owned(),
             (0, true) => "unverified".to_owned(),
@@ -231,7 +259,8 @@ impl<'a> Group<'a> {
         };
 
         let is_over = self.closed != WallTime::MAX;
-        let is_delay = matches!(self.kind(), FaultKind::Outage | FaultKind::Delay)
+        let is_delay = self.kind() == FaultKind::Delay
+            || self.parts().any(|part| part.report.kind == FaultKind::Outage)
             || (matches!(self.kind(), FaultKind::Break | FaultKind::Downtime) && !is_unverified);
         let sites = self.affected_sites(history);
         Incident {
@@ -269,11 +298,10 @@ impl<'a> Group<'a> {
     fn describe(&self) -> String {
         let mut clauses = vec![describe_parts(&self.causes, self.last == WallTime::MAX)];
 
-        let waited = self
-            .causes
-            .iter()
-            .map(|part| part.report.waited)
-            .fold(0, u64::saturating_add);
+        let outages = self
+            .parts()
+            .filter(|part| part.report.kind == FaultKind::Outage || self.kind() == FaultKind::Delay);
+        let waited = outages.map(|part| part.report.waited).fold(0, u64::saturating_add);
         if waited > 0 {
             clauses.push(format!("peak backlog {}", format_count(waited, "metric", "metrics")));
         }
@@ -285,7 +313,7 @@ impl<'a> Group<'a> {
             .filter(|part| part.report.kind != FaultKind::Delay)
         {
             effects
-                .entry((part.report.kind, &part.report.text))
+                .entry((part.report.kind, &part.report.remote, &part.report.text))
                 .or_default()
                 .push(part);
         }

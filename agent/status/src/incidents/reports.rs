@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 
 use delivery::{
     AgentDowntime, ContactBreakCause, FaultKind, FaultReport, GraphiteRestartRecord, NodeRecord,
-    RestartRecoveryState, UnverifiedRange,
+    RestartRecoveryState, UnverifiedRange, to_local_time,
 };
-use forwarder::{LATE_AGE, WallTime};
+use forwarder::{ClockOffset, LATE_AGE, WallTime};
 use spool::{DropReason, LossEntry, Outage, RejectedSamplesSummary};
 use topology::humanize::format_count;
 use topology::text::truncate;
 
 use crate::losses::{drop_reason, format_time_range, loss_cause};
+use crate::next_hop::NextHopDetails;
 use crate::outages::is_lag_outage;
 use crate::sites::DeliveryGap;
 use crate::{NodeKind, NodeStatus};
@@ -41,7 +42,7 @@ pub(crate) fn own_record(status: &NodeStatus) -> NodeRecord {
     for report in &mut reports {
         report.text = truncate(&report.text, MAX_TEXT_CHARS);
     }
-    reports.sort_by_key(|report| Reverse(report.first_ms));
+    reports.sort_by_key(|report| Reverse(report.sort_time()));
 
     // The nodes downstream keep the earlier reports, which were those of another spool.
     let since_ms = status.spool_created_ms.unwrap_or(WallTime::EPOCH);
@@ -57,11 +58,10 @@ pub(crate) fn own_record(status: &NodeStatus) -> NodeRecord {
     }
 }
 
-/// What the node has observed about the sites, with their names.
+/// What the node has observed about the sites, with their names. The times are on this node's clock.
 pub(super) fn observations(status: &NodeStatus) -> Vec<(String, FaultReport)> {
-    let mut reports = Vec::new();
-    reports.extend(status.gaps.iter().map(|gap| (gap.origin.clone(), gap_report(gap))));
     let sites = upstream_sites(status);
+    let mut reports = Vec::new();
     for downtime in status
         .downtimes
         .iter()
@@ -69,13 +69,34 @@ pub(super) fn observations(status: &NodeStatus) -> Vec<(String, FaultReport)> {
     {
         reports.push((downtime.node.clone(), downtime_report(downtime, NodeKind::Agent)));
     }
-    reports.extend(
-        status
-            .unverified
-            .iter()
-            .map(|range| (range.node.clone(), unverified_report(range))),
-    );
+    for range in status.unverified.iter().filter(|range| range.node != status.name) {
+        reports.push((range.node.clone(), unverified_report(range)));
+    }
+    for (site, report) in &mut reports {
+        convert_times(report, status.origin_clocks.get(site).copied().unwrap_or_default());
+    }
+
+    reports.extend(status.gaps.iter().map(|gap| (gap.origin.clone(), gap_report(gap))));
+
+    // A node that only relays has no gaps.
+    for peer in &status.peers {
+        if let Some(first_ms) = peer.silent_since_ms {
+            reports.push((
+                peer.name.clone(),
+                FaultReport { kind: FaultKind::Delay, first_ms, ..FaultReport::default() },
+            ));
+        }
+    }
     reports
+}
+
+/// Converts the times of a `report` from a clock that is ahead by `offset`.
+pub(super) fn convert_times(report: &mut FaultReport, offset: ClockOffset) {
+    if report.first_ms != WallTime::EPOCH {
+        report.first_ms = to_local_time(report.first_ms, offset);
+    }
+    report.last_ms = report.last_ms.map(|time| to_local_time(time, offset));
+    report.closed_ms = report.closed_ms.map(|time| to_local_time(time, offset));
 }
 
 /// The other agents whose metrics reach the node.
@@ -98,11 +119,15 @@ fn outage_report(outage: &Outage, status: &NodeStatus) -> FaultReport {
     } else {
         FaultKind::Outage
     };
+    let next_hop = failed_next_hop(outage, status);
 
     FaultReport {
         kind,
         link: outage.link.clone(),
-        remote: failed_next_hop(outage, status).unwrap_or(&outage.link).clone(),
+        remote: next_hop
+            .map_or(&outage.link, |hop| hop.database.as_ref().unwrap_or(&hop.name))
+            .clone(),
+        is_database: next_hop.is_some_and(NextHopDetails::is_database),
         text: match &outage.error {
             Some(error) => format!("{}: {error}", outage.state),
             None => outage.state.clone(),
@@ -122,15 +147,14 @@ fn outage_report(outage: &Outage, status: &NodeStatus) -> FaultReport {
 }
 
 /// A consumer's link has two next hops. The first is its database, and an error at its source names that address.
-fn failed_next_hop<'a>(outage: &Outage, status: &'a NodeStatus) -> Option<&'a String> {
+fn failed_next_hop<'a>(outage: &Outage, status: &'a NodeStatus) -> Option<&'a NextHopDetails> {
     let next_hops = &status.links.iter().find(|link| link.name == outage.link)?.next_hops;
     let error = outage.error.as_deref().unwrap_or_default();
 
-    let next_hop = next_hops
+    next_hops
         .iter()
         .find(|next_hop| next_hop.addresses.iter().any(|address| error.contains(address)))
-        .or(next_hops.first())?;
-    Some(next_hop.database.as_ref().unwrap_or(&next_hop.name))
+        .or(next_hops.first())
 }
 
 fn loss_report(loss: &LossEntry) -> FaultReport {
@@ -139,6 +163,7 @@ fn loss_report(loss: &LossEntry) -> FaultReport {
             DropReason::SpoolLimit
             | DropReason::LinkLimit
             | DropReason::Expired
+            | DropReason::Discarded
             | DropReason::SpoolFull
             | DropReason::Drained,
         ) => FaultKind::Overflow,
@@ -151,6 +176,7 @@ fn loss_report(loss: &LossEntry) -> FaultReport {
         link: loss.link.clone(),
         text: loss_cause(loss),
         first_ms: loss.accepted_first_ms,
+        dropped_ms: Some(loss.began_ms),
         last_ms: Some(if is_period_known {
             loss.accepted_last_ms
         } else {
@@ -242,6 +268,7 @@ fn gap_report(gap: &DeliveryGap) -> FaultReport {
     FaultReport {
         kind: FaultKind::Delay,
         remote: gap.database.clone(),
+        is_database: true,
         text: if is_permanent {
             gap.describe_permanent_cause()
         } else {

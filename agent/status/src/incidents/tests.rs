@@ -125,7 +125,7 @@ fn a_past_outage_does_not_hide_a_site_that_is_still_late() {
     let site = status("a", json!({ "outages": [outage("eu", "timeout", [100, 400, 700])] }));
     let writer = consumer("c1", json!({ "holes": [gap("a", 90, None)] }));
 
-    assert_eq!(rows(&[writer, site]), ["100 400 700 a nothing", "90 - - a nothing"]);
+    assert_eq!(rows(&[writer, site]), ["100 400 700 a nothing", "90 - - a unverified"]);
 }
 
 #[test]
@@ -137,6 +137,40 @@ fn the_lasting_outage_of_one_consumer_does_not_hide_a_site_that_fails_later() {
     ];
 
     assert_eq!(rows(&writers), ["5000 - - a unverified", "100 - - a,b nothing"]);
+}
+
+#[test]
+fn the_downtime_of_a_hub_explains_the_outages_of_its_sites() {
+    let hub = status("b", json!({ "downtimes": [{ "node": "b", "first_ms": ms(95), "last_ms": ms(400) }] }));
+    let site = status("a", json!({ "outages": [outage("b", "refused", [100, 409, 700])] }));
+
+    assert_eq!(rows(&[hub, site]), ["95 400 700 a,b unverified"]);
+}
+
+#[test]
+fn the_outage_of_one_database_does_not_explain_a_gap_in_another() {
+    let links = json!([{ "name": "copy", "next_hops": [{ "kind": "graphite", "database": "local:2003" }] }]);
+    let site =
+        status("a", json!({ "links": links, "outages": [outage("copy", "refused", [100, 900, 900])] }));
+    let writer = consumer("c1", json!({ "holes": [gap("a", 130, Some(500))] }));
+
+    assert_eq!(rows(&[site, writer]), ["130 490 500 a nothing", "100 900 900 a nothing"]);
+}
+
+#[test]
+fn a_relay_lists_a_silent_site_and_does_not_trust_its_last_record() {
+    let peer = json!({ "name": "a", "last_seen_ms": ms(100), "silent_since_ms": ms(100) });
+    let record = NodeRecord { until_ms: WallTime(ms(100)), ..NodeRecord::default() };
+    let relay = [status("b", json!({ "neighbours": [peer], "records": { "a": record } }))];
+
+    assert_eq!(rows(&relay), ["100 - - a unverified"]);
+    assert_eq!(IncidentHistory::for_nodes(&relay).missing_records(), ["a"]);
+}
+
+#[test]
+fn the_losses_of_a_removed_site_stay_on_the_list() {
+    let record = own_record(&status("gone", json!({ "losses": [loss("corrupt", 7, 100, 200)] })));
+    assert_eq!(rows(&[consumer("c1", json!({ "records": { "gone": record } }))]), ["100 200 - gone 7"]);
 }
 
 #[test]

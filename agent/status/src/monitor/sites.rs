@@ -25,10 +25,14 @@ impl NodeMonitor {
 
     /// The gaps, stall timers and silences to keep across a restart.
     pub fn site_history(&self) -> SavedSiteHistory {
+        let now = self.0.clock.read();
+        let origin_clocks = self.watermark_snapshot(now).origin_clocks;
+
         let state = self.lock_state();
         let mut history = state.sites.to_saved();
+        history.origin_clocks = origin_clocks;
         history.kind = Some(self.components().node.kind);
-        history.peers = state.peers.to_saved(self.0.clock.read());
+        history.peers = state.peers.to_saved(now);
         history
     }
 

@@ -84,12 +84,6 @@ impl Backlog<'_> {
     }
 
     fn is_notable(&self) -> bool {
-        // A relay gets old metrics while a site catches up. They are no backlog if they pass through within seconds.
-        let lines_in_flight = self.link.confirmed_per_second * MAX_IN_FLIGHT_AGE.as_secs_f64();
-        if !self.status.peers.is_empty() && (self.report.queued_lines() as f64) < lines_in_flight {
-            return false;
-        }
-
         // The pace also holds back the few seconds of backlog that a reconnect leaves.
         let min_age = if self.link.is_paced {
             RECONNECT_GRACE_PERIOD
@@ -127,6 +121,9 @@ impl Backlog<'_> {
         if self.report.replay_lines.is_some() && self.report.backlog.batches <= MAX_REPLAY_STEP_BATCHES {
             return false;
         }
+        if self.is_relaying_catch_up() {
+            return false;
+        }
         if self.link.growth_per_second > 0.0 {
             return true;
         }
@@ -136,6 +133,15 @@ impl Backlog<'_> {
             && is_grace_period_over
             && !self.link.is_paced
             && !self.link.is_backlog_new
+    }
+
+    /// While a site catches up, its relay gets old metrics, and more than usual. That says nothing about the next hop.
+    fn is_relaying_catch_up(&self) -> bool {
+        let Self { status, link, report, .. } = *self;
+        let lines_in_flight = link.confirmed_per_second * MAX_IN_FLIGHT_AGE.as_secs_f64();
+        let is_passing_through = (report.queued_lines() as f64) < lines_in_flight;
+        !status.peers.is_empty()
+            && (is_passing_through || link.is_at_default_pace || is_any_peer_catching_up(status))
     }
 
     fn in_backoff(&self) -> StatusProblem {
@@ -214,15 +220,25 @@ impl Backlog<'_> {
 
     /// The limit that is holding the backlog back.
     fn limit(&self) -> Option<CatchUpLimit> {
-        self.link
-            .catch_up_limit
-            .filter(|&limit| self.link.is_paced || limit == CatchUpLimit::Consumers)
+        self.link.catch_up_limit.filter(|&limit| {
+            self.link.is_paced || self.link.is_at_default_pace || limit == CatchUpLimit::Consumers
+        })
     }
 
     fn problem(&self, kind: ProblemKind, severity: Severity, text: String, remedy: String) -> StatusProblem {
         let subject = ProblemSubject::Link(self.link.name.clone());
         StatusProblem::new(kind, severity, subject, text, remedy).with_start_time(self.oldest)
     }
+}
+
+/// Whether an agent that sends to this node is working through an old backlog.
+pub(super) fn is_any_peer_catching_up(status: &NodeStatus) -> bool {
+    status.peers.iter().any(|peer| {
+        status.now_ms.since(peer.last_seen_ms) < MAX_IN_FLIGHT_AGE
+            && peer
+                .backlog_oldest_ms
+                .is_some_and(|oldest| status.now_ms.since(oldest) >= MAX_IN_FLIGHT_AGE)
+    })
 }
 
 pub(super) fn slow_link_remedy(status: &NodeStatus, link: &LinkStatusView) -> String {

@@ -8,7 +8,7 @@ use spool::SpoolLinkReport;
 use topology::humanize::ShellWord;
 use topology::model::BacklogId;
 
-use super::backlog::{diagnose_backlog, rounded_seconds, slow_link_remedy};
+use super::backlog::{diagnose_backlog, is_any_peer_catching_up, rounded_seconds, slow_link_remedy};
 use super::backlog_text::{format_backlog, format_backlog_with_age};
 use super::catch_up::explain_pace;
 use super::certificates::presents_certificate;
@@ -304,7 +304,7 @@ fn diagnose_slow_subscribers(status: &NodeStatus, report: &SpoolLinkReport) -> O
     let oldest = report.oldest_ms?;
     let is_old = status.now_ms.since(oldest) >= CRITICAL_OUTAGE_THRESHOLD;
     let is_shrinking = status.forecast.drain_seconds.contains_key(&report.name);
-    if !is_old || is_shrinking {
+    if !is_old || is_shrinking || is_any_peer_catching_up(status) {
         return None;
     }
 

@@ -327,15 +327,25 @@ fn a_database_that_responds_is_not_reported_as_unreachable() {
 }
 
 #[test]
-fn old_metrics_that_pass_through_a_relay_within_seconds_are_no_backlog() {
-    let mut relay = status_with_link("up", HOUR_MS, "", graphite_next_hop());
-    relay
-        .peers
-        .push(PeerView { last_seen_ms: WallTime(NOW_MS), ..PeerView::default() });
-    relay.links[0].confirmed_per_second = 2_000_000.0;
-    relay.links[0].growth_per_second = 100.0;
+fn a_relay_is_not_falling_behind_while_a_catch_up_passes_through() {
+    let kind_with = |change: fn(&mut NodeStatus)| {
+        let mut relay = status_with_link("up", HOUR_MS, "", graphite_next_hop());
+        relay.now_ms = WallTime(NOW_MS);
+        relay
+            .peers
+            .push(PeerView { last_seen_ms: relay.now_ms, ..PeerView::default() });
+        relay.links[0].growth_per_second = 100.0;
+        change(&mut relay);
+        diagnose_node(&relay)[0].kind
+    };
 
-    assert_problems(relay, &[]);
+    assert_eq!(kind_with(|_| {}), ProblemKind::LinkSlow);
+    assert_eq!(kind_with(|relay| relay.links[0].confirmed_per_second = 2e6), ProblemKind::LinkBacklogged);
+    assert_eq!(kind_with(|relay| relay.links[0].is_at_default_pace = true), ProblemKind::LinkBacklogged);
+    assert_eq!(
+        kind_with(|relay| relay.peers[0].backlog_oldest_ms = Some(WallTime(0))),
+        ProblemKind::LinkBacklogged
+    );
 }
 
 #[test]

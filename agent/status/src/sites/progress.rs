@@ -40,6 +40,10 @@ pub(super) struct SiteObservation {
     /// How far that clock is behind this node's.
     pub(super) clock_lag: Duration,
     pub(super) is_hidden_by_local_outage: bool,
+    /// Whether the site's watermarks have stopped arriving.
+    pub(super) is_feed_late: bool,
+    /// Whether they have stopped at an agent, whose own backlog cannot delay them.
+    pub(super) has_seen_site_fail: bool,
 }
 
 /// The state of this node's replays. They hold back the watermarks, but are not a stall.
@@ -138,7 +142,10 @@ impl SiteProgressTracker {
             // Behind a backlog, or a replay that has to wait, any sign of life is progress.
             let is_held_up = self.is_writing_backlog || (replays.is_cache_full && site.has_pending_replay);
             let is_alive = arrived.has_batch || arrived.has_watermark;
-            if (is_held_up && is_alive) || arrived.has_replay_advanced || replays.is_advancing {
+            let has_failed = observation.has_seen_site_fail
+                || (observation.is_feed_late && site.stall_timer.has_expired());
+            let waits_for_own_replay = replays.is_advancing && !has_failed;
+            if (is_held_up && is_alive) || arrived.has_replay_advanced || waits_for_own_replay {
                 site.stall_timer.restart();
             }
             sites.insert(observation.key, site);

@@ -170,6 +170,9 @@ fn a_replay_that_holds_back_the_watermarks_is_no_stall_while_it_advances() {
 
     writer.replays.is_advancing = false;
     assert_eq!(simulate(&mut writer, &mut [], 500..650), [Stalled; 2]);
+
+    writer.replays.is_advancing = true;
+    assert_eq!(simulate(&mut writer, &mut [], 650..700), [Stalled; 2], "a later replay is no sign of life");
 }
 
 #[test]

@@ -201,16 +201,13 @@ fn read_local_status(dir: &Path) -> anyhow::Result<NodeStatus> {
         outages: OutageView::attribute_losses(spool.outages()?, &losses),
         unverified: UnverifiedRange::sort_and_dedup(evicted_ranges.chain(watermarks.unverified_ranges())),
         spool_created_ms: watermarks.spool_created_ms,
-        kind: sites.kind.unwrap_or_default(),
-        origin_clocks: sites.origin_clocks.clone(),
-        gaps: sites.into_gaps(),
         downtimes: watermarks.downtimes,
         records: watermarks.records,
         database_restarts: or_warn(DatabaseRecoveryHistory::read(dir)).restarts,
         spool: SpoolReport { links: spool.link_reports()?, ..SpoolReport::default() },
         losses,
         name,
-        ..NodeStatus::default()
+        ..sites.into_status()
     })
 }
 

@@ -35,6 +35,19 @@ pub struct PeerView {
     pub is_excused: bool,
 }
 
+impl SavedPeer {
+    /// The peer `name` as it was when the node saved it.
+    pub(crate) fn view(self, name: &str) -> PeerView {
+        let is_silent = self.silence_seconds >= PEER_SILENCE_TIMEOUT.as_secs() && self.sends_self_metrics;
+        PeerView {
+            name: name.to_owned(),
+            last_seen_ms: self.last_seen_ms,
+            silent_since_ms: is_silent.then_some(self.last_seen_ms),
+            ..PeerView::default()
+        }
+    }
+}
+
 /// The peers of one node, by name.
 #[derive(Debug, Default)]
 pub(crate) struct PeerMonitor {
@@ -45,10 +58,12 @@ pub(crate) struct PeerMonitor {
 }
 
 /// What a node remembers about a peer across restarts.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct SavedPeer {
     last_seen_ms: WallTime,
     silence_seconds: u64,
+    sends_self_metrics: bool,
 }
 
 #[derive(Debug)]
@@ -118,9 +133,12 @@ impl PeerMonitor {
     pub(crate) fn to_saved(&self, now: ClockReading) -> BTreeMap<String, SavedPeer> {
         let mut saved_peers = BTreeMap::new();
         for (name, peer) in self.peers.iter().filter(|(_, peer)| !peer.record.is_indirect) {
-            let silence_seconds = peer.silence.elapsed().as_secs();
-            saved_peers
-                .insert(name.clone(), SavedPeer { last_seen_ms: now.to_wall(peer.seen_at), silence_seconds });
+            let saved_peer = SavedPeer {
+                last_seen_ms: now.to_wall(peer.seen_at),
+                silence_seconds: peer.silence.elapsed().as_secs(),
+                sends_self_metrics: peer.record.sends_self_metrics,
+            };
+            saved_peers.insert(name.clone(), saved_peer);
         }
         saved_peers
     }

@@ -26,9 +26,9 @@ pub(crate) use self::progress::{ReplayActivity, STALL_TIMEOUT};
 pub(crate) use self::rating::WriterFacts;
 use self::rating::{SiteFacts, rate_site};
 pub use self::rating::{SiteWatermarkStatus, WatermarkView, WriterDelay};
-use crate::NodeKind;
 use crate::peers::SavedPeer;
 use crate::silence::LocalOutages;
+use crate::{NodeKind, NodeStatus};
 
 /// The progress and the gaps of all sites.
 #[derive(Debug, Default)]
@@ -48,19 +48,25 @@ pub struct SavedSiteHistory {
     stall_seconds: BTreeMap<String, u64>,
     /// The role of the node that has saved this.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub kind: Option<NodeKind>,
+    pub(crate) kind: Option<NodeKind>,
     /// The skewed clocks among its origins.
     #[serde(rename = "origin_clocks_ms", skip_serializing_if = "BTreeMap::is_empty")]
-    pub origin_clocks: ClockOffsets,
+    pub(crate) origin_clocks: ClockOffsets,
     /// By name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) peers: BTreeMap<String, SavedPeer>,
 }
 
 impl SavedSiteHistory {
-    /// The gaps, newest first.
-    pub fn into_gaps(self) -> Vec<DeliveryGap> {
-        self.holes
+    /// A status that has only what was saved here.
+    pub fn into_status(self) -> NodeStatus {
+        NodeStatus {
+            kind: self.kind.unwrap_or_default(),
+            peers: self.peers.iter().map(|(name, peer)| peer.view(name)).collect(),
+            origin_clocks: self.origin_clocks,
+            gaps: self.holes,
+            ..NodeStatus::default()
+        }
     }
 }
 

@@ -130,7 +130,7 @@ impl PathMeter {
     pub(crate) fn record_traffic(&self, connection: &mut MeteredConnection, state: &TcpState) {
         let previous = std::mem::replace(&mut connection.latest, *state);
         // The kernel also counts the attempts that a local firewall drops.
-        if state.unacknowledged_bytes > 0 && state.since_acknowledged >= MIN_OUTAGE {
+        if previous.unacknowledged_bytes > 0 && state.acknowledged_bytes == previous.acknowledged_bytes {
             return;
         }
 

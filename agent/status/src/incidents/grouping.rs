@@ -77,18 +77,22 @@ fn find_cause(groups: &[Group<'_>], part: Part<'_>, history: &IncidentHistory) -
             group.has_node(node) || group.report().remote == report.remote
         }
         (FaultKind::Break, FaultKind::Downtime) => group.has_node(node),
-        (FaultKind::Rejecting | FaultKind::Overflow, FaultKind::Downtime | FaultKind::Outage)
-        | (FaultKind::Overflow, FaultKind::Rejecting | FaultKind::Delay) => {
-            group.carries(node, history) && !group.is_on_other_route(part)
+        _ if group.is_on_other_route(part) => false,
+        (FaultKind::Rejecting | FaultKind::Overflow, FaultKind::Downtime | FaultKind::Outage) => {
+            group.carries(node, history)
         }
-        (FaultKind::Delay, kind) => {
-            kind < FaultKind::Delay && group.carries(node, history) && !group.is_on_other_route(part)
+        (FaultKind::Overflow, FaultKind::Rejecting | FaultKind::Delay) => group.has_node(node),
+        (FaultKind::Delay, kind) if kind < FaultKind::Delay => {
+            // The link of a relay lags while it passes on the backlog of a site.
+            let relays_backlog =
+                !report.link.is_empty() && group.causes.iter().any(|cause| history.relays(node, cause.node));
+            relays_backlog || group.carries(node, history)
         }
         _ => false,
     });
     if report.kind != FaultKind::Delay {
         return causes
-            .min_by_key(|(_, group)| !group.has_node(node))
+            .min_by_key(|(_, group)| (!group.has_node(node), group.report().link != report.link))
             .map(|(index, _)| index);
     }
 
@@ -139,13 +143,9 @@ impl<'a> Group<'a> {
 
     /// Whether the metrics of `site` pass through the nodes that had the fault.
     fn carries(&self, site: &str, history: &IncidentHistory) -> bool {
-        let relays = |part: &Part<'_>| {
-            history
-                .records
-                .get(part.node)
-                .is_some_and(|record| record.relayed_sites.contains(site))
-        };
-        self.has_node(site) || self.causes.iter().any(relays)
+        self.causes
+            .iter()
+            .any(|part| part.node == site || history.relays(part.node, site))
     }
 
     /// Whether the fault concerns another database than `part`, or another link of its node.
@@ -375,6 +375,12 @@ fn describe_parts(parts: &[Part<'_>], is_ongoing: bool) -> String {
 }
 
 impl IncidentHistory {
+    fn relays(&self, node: &str, site: &str) -> bool {
+        self.records
+            .get(node)
+            .is_some_and(|record| record.relayed_sites.contains(site))
+    }
+
     /// Whether `part` is about a site that may have dropped metrics of which this history has no report.
     fn lacks_record_of(&self, part: Part<'_>) -> bool {
         if part.report.kind != FaultKind::Delay {

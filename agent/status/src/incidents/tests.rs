@@ -148,6 +148,16 @@ fn the_downtime_of_a_hub_explains_the_outages_of_its_sites() {
 }
 
 #[test]
+fn a_relay_that_lags_during_a_catch_up_is_no_further_incident() {
+    let lag = json!({ "link": "g", "state": "lagging", "began_ms": ms(405), "ended_ms": ms(705), "drained_ms": ms(705), "waited_lines": 0 });
+    let hub =
+        status("b", json!({ "outages": [lag], "neighbours": [{ "name": "a", "last_seen_ms": ms(NOW) }] }));
+    let site = status("a", json!({ "outages": [outage("b", "timeout", [100, 400, 700])] }));
+
+    assert_eq!(rows(&[hub, site]), ["100 400 705 a,b nothing"]);
+}
+
+#[test]
 fn the_outage_of_one_database_does_not_explain_a_gap_in_another() {
     let links = json!([{ "name": "copy", "next_hops": [{ "kind": "graphite", "database": "local:2003" }] }]);
     let site =

@@ -95,13 +95,12 @@ fn every_view_lists_the_incidents_of_the_night() {
             "{incidents:#?}"
         );
 
-        // The new consumer has got the sites' part back, without a query.
+        // Without a query, the new consumer has the sites' part: their cuts, and how they lagged during the other faults.
         let history = IncidentHistory::for_nodes(&[seen.statuses[CONSUMER_2].clone()]);
         let own_incidents = history.incidents_since(WallTime::MIN);
-        let figures: Vec<_> = own_incidents
-            .iter()
-            .map(|incident| (incident.first_ms, incident.lost_metrics))
-            .collect();
-        assert_eq!(figures, [(of_dmz.first_ms, lost_lines), (of_cut.first_ms, 0)], "{own_incidents:#?}");
+        let losses: Vec<_> = own_incidents.iter().map(|incident| incident.lost_metrics).collect();
+        assert_eq!(losses, [0, lost_lines, 0, 0], "{own_incidents:#?}");
+        assert_period(&own_incidents[1], dmz_cut);
+        assert_period(&own_incidents[2], cut);
     });
 }

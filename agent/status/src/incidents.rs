@@ -70,7 +70,7 @@ pub struct LatestIncidents {
     pub summary: String,
 }
 
-/// What some nodes know about the past. Clocks that are far off are converted to the clock of the reader.
+/// The fault reports of a set of nodes. Times from a clock that is far off are converted to the reader's clock.
 #[derive(Debug, Default)]
 pub struct IncidentHistory {
     /// The time on the clock of the reader.
@@ -81,7 +81,7 @@ pub struct IncidentHistory {
     expected_nodes: BTreeSet<String>,
     /// The best copy of each node's record.
     records: BTreeMap<String, NodeRecord>,
-    /// What the nodes have observed about other nodes, with the names of the latter.
+    /// Reports that one node has made about another, each with the name of the node that it describes.
     observations: Vec<(String, FaultReport)>,
     /// The nodes that have supplied their own record.
     queried_nodes: BTreeSet<String>,
@@ -113,7 +113,7 @@ impl IncidentHistory {
         history
     }
 
-    /// Adds what the `status` of a node says.
+    /// Adds the records and observations in the `status` of a node.
     pub fn add_status(&mut self, status: &NodeStatus) {
         let offset = status.now_ms.offset_from(self.now);
         if status.kind == NodeKind::Consumer {
@@ -295,7 +295,7 @@ impl IncidentHistory {
     }
 }
 
-/// The time from which on `record` has reports, including those that its node no longer has.
+/// The start of the period that `record` covers, including any reports from an earlier spool of its node.
 fn record_start(record: &NodeRecord) -> WallTime {
     record
         .reports

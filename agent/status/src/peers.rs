@@ -57,7 +57,7 @@ pub(crate) struct PeerMonitor {
     updated_at: SteadyTime,
 }
 
-/// What a node remembers about a peer across restarts.
+/// The state of a peer that is saved across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedPeer {

@@ -368,7 +368,9 @@ mod tests {
         };
         let rejections = |count, reason| {
             let mut lines = ValidatedLines::default();
-            (0..count).for_each(|_| lines.reject(reason, b"x"));
+            for _ in 0..count {
+                lines.reject(reason, b"x");
+            }
             lines
         };
 

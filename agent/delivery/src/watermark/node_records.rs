@@ -33,7 +33,7 @@ const MAX_REORDERING: Duration = FEED_LAG_THRESHOLD;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FaultReport {
-    /// What was observed.
+    /// The kind of fault or effect.
     pub kind: FaultKind,
     /// The link that is concerned, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -44,7 +44,7 @@ pub struct FaultReport {
     /// Whether `remote` is a database.
     #[serde(skip_serializing_if = "is_zero")]
     pub is_database: bool,
-    /// What happened, without the names above.
+    /// A description that does not repeat the name of the link.
     pub text: String,
     /// When it began. For a loss, this is when the first lost metric was accepted.
     pub first_ms: WallTime,
@@ -186,7 +186,7 @@ impl NodeRecord {
     }
 }
 
-/// The reports of one node that began after `after_ms`, and at `latest_ms` at the latest.
+/// The reports of one node that began after `after_ms` and no later than `latest_ms`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct RecordPage {
     pub(super) node: String,

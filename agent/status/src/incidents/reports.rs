@@ -21,7 +21,7 @@ use crate::{NodeKind, NodeStatus};
 /// Each watermark repeats some reports, so their texts are short.
 const MAX_TEXT_CHARS: usize = 250;
 
-/// What the node with this `status` has observed about itself.
+/// The record of a node's own faults, built from its `status`.
 pub(crate) fn own_record(status: &NodeStatus) -> NodeRecord {
     let downtimes = status
         .downtimes
@@ -58,7 +58,7 @@ pub(crate) fn own_record(status: &NodeStatus) -> NodeRecord {
     }
 }
 
-/// What the node has observed about the sites, with their names. The times are on this node's clock.
+/// The node's reports about its upstream sites, each with the site's name. The times are on this node's clock.
 pub(super) fn observations(status: &NodeStatus) -> Vec<(String, FaultReport)> {
     let sites = upstream_sites(status);
     let mut reports = Vec::new();

@@ -172,14 +172,7 @@ impl IncidentHistory {
                 merge_copies(other, record)
             };
         }
-        record.reports.sort_by_key(FaultReport::retention_order);
-        let excess = record
-            .reports
-            .len()
-            .saturating_sub(MAX_REPORTS / self.expected_nodes.len().max(1));
-        record.reports.truncate(record.reports.len() - excess);
-        record.reports.shrink_to_fit();
-        record.total = record.total.saturating_sub(excess);
+        record.truncate(MAX_REPORTS / self.expected_nodes.len().max(1));
         self.records.insert(node.to_owned(), record);
     }
 
@@ -216,7 +209,7 @@ impl IncidentHistory {
             };
             let is_outdated =
                 self.senders.contains(*node) && self.now.since(record.until_ms) > LATE_THRESHOLD;
-            !self.queried_nodes.contains(*node) && (is_outdated || !record.is_complete())
+            !record.is_complete() || (is_outdated && !self.queried_nodes.contains(*node))
         };
         self.expected_nodes
             .iter()

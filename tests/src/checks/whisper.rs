@@ -71,19 +71,44 @@ impl WhisperDir {
     /// The timestamps and values in each file's highest-resolution archive, keyed by relative path. Skips files that
     /// carbon is still creating.
     pub fn read_all(&self) -> BTreeMap<PathBuf, BTreeMap<u32, f64>> {
-        let mut points_by_file = BTreeMap::new();
+        self.relative_paths()
+            .into_iter()
+            .filter_map(|path| Some((path.clone(), self.read_file(&path).ok()?)))
+            .collect()
+    }
+
+    /// Removes the files whose creation was interrupted. Carbon must be stopped.
+    ///
+    /// # Panics
+    /// If they cannot be removed.
+    pub fn remove_unfinished_files(&self) {
+        for path in self.relative_paths() {
+            let is_truncated = self
+                .read_file(&path)
+                .is_err_and(|error| error.kind() == io::ErrorKind::UnexpectedEof);
+            if is_truncated {
+                std::fs::remove_file(self.dir.join(path)).expect("the file can be removed");
+            }
+        }
+    }
+
+    fn read_file(&self, relative_path: &Path) -> io::Result<BTreeMap<u32, f64>> {
+        WhisperArchive::open(&self.dir.join(relative_path))?.read_all()
+    }
+
+    fn relative_paths(&self) -> Vec<PathBuf> {
+        let mut files = Vec::new();
         let mut pending_paths = vec![PathBuf::new()];
 
         while let Some(path) = pending_paths.pop() {
-            let full_path = self.dir.join(&path);
-            if let Ok(entries) = full_path.read_dir() {
-                pending_paths.extend(entries.flatten().map(|entry| path.join(entry.file_name())));
-            } else if let Ok(points) = WhisperArchive::open(&full_path).and_then(|archive| archive.read_all())
-            {
-                points_by_file.insert(path, points);
+            match self.dir.join(&path).read_dir() {
+                Ok(entries) => {
+                    pending_paths.extend(entries.flatten().map(|entry| path.join(entry.file_name())))
+                }
+                Err(_) => files.push(path),
             }
         }
-        points_by_file
+        files
     }
 
     /// Copies all files to `dir`.

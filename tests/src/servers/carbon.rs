@@ -174,8 +174,10 @@ impl CarbonCache {
         self.process().kill();
     }
 
-    /// Starts it again on the same port and files, and waits until it listens.
+    /// Starts it again on the same port and files, and waits until it listens. Like an operator, it first removes any
+    /// file that carbon was creating when it was killed, because carbon would refuse that file as corrupt.
     pub fn restart(&mut self) {
+        self.whisper().remove_unfinished_files();
         self.launch();
         self.wait_until_listening();
     }

@@ -138,6 +138,19 @@ impl NodeRecord {
         self.current_reports().count() >= self.total
     }
 
+    /// Keeps at most `max_reports`, losses first. The reports that do not fit are no longer awaited, unless they may be
+    /// losses. In that case the record stays incomplete.
+    pub fn truncate(&mut self, max_reports: usize) {
+        self.reports.sort_by_key(FaultReport::retention_order);
+        self.reports.truncate(max_reports);
+        self.reports.shrink_to_fit();
+        self.reports.sort_by_key(|report| Reverse(report.sort_time()));
+
+        if self.reports.len() == max_reports && !self.reports.iter().all(FaultReport::is_loss) {
+            self.total = self.current_reports().count();
+        }
+    }
+
     /// Whether `report` stays on record although a later copy lacks it.
     pub fn keeps_absent(&self, report: &FaultReport) -> bool {
         report.lost > 0 || !self.is_current(report)
@@ -235,15 +248,8 @@ impl NodeRecords {
         }
 
         reports.append(&mut record.reports);
-        reports.sort_by_key(FaultReport::retention_order);
-        reports.truncate(max_reports);
-        reports.sort_by_key(|report| Reverse(report.sort_time()));
         *record = NodeRecord { reports, relayed_sites: BTreeSet::new(), ..page.record };
-
-        // The reports that do not fit are not awaited.
-        if record.reports.len() == max_reports {
-            record.total = record.current_reports().count();
-        }
+        record.truncate(max_reports);
     }
 
     /// Moves on to other pages.
@@ -416,6 +422,19 @@ mod tests {
 
         let stored = &receiver.records["dmz"];
         assert_eq!((stored.reports.len(), stored.is_complete()), (1, true));
+    }
+
+    #[test]
+    fn a_truncated_record_is_incomplete_only_if_a_loss_may_be_missing() {
+        for (losses, is_complete) in [(0, true), (2, true), (4, false), (5, false)] {
+            let mut record = record(&[9, 7, 5, 3, 2], 100);
+            for report in record.reports.iter_mut().rev().take(losses) {
+                report.lost = 1;
+            }
+
+            record.truncate(3);
+            assert_eq!((record.reports.len(), record.is_complete()), (3, is_complete), "{losses} losses");
+        }
     }
 
     #[test]

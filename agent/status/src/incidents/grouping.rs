@@ -24,6 +24,17 @@ struct Part<'a> {
     report: &'a FaultReport,
 }
 
+impl<'a> Part<'a> {
+    /// The node whose metrics the report concerns. A link that collects from a site carries only that site's metrics.
+    fn affected_node(&self, history: &IncidentHistory) -> &'a str {
+        if self.report.kind == FaultKind::Outage && history.relays(self.node, &self.report.remote) {
+            &self.report.remote
+        } else {
+            self.node
+        }
+    }
+}
+
 /// The reports about one fault.
 struct Group<'a> {
     /// The views of the fault itself. There is at least one.
@@ -145,7 +156,8 @@ impl<'a> Group<'a> {
     fn carries(&self, site: &str, history: &IncidentHistory) -> bool {
         self.causes
             .iter()
-            .any(|part| part.node == site || history.relays(part.node, site))
+            .map(|part| part.affected_node(history))
+            .any(|node| node == site || history.relays(node, site))
     }
 
     /// Whether the fault concerns another database than `part`, or another link of its node.
@@ -280,9 +292,9 @@ impl<'a> Group<'a> {
     }
 
     fn affected_sites(&self, history: &IncidentHistory) -> Vec<String> {
-        let mut sites: BTreeSet<_> = self.parts().map(|part| part.node).collect();
+        let mut sites: BTreeSet<_> = self.parts().map(|part| part.affected_node(history)).collect();
         if self.kind() != FaultKind::Delay {
-            let nodes: BTreeSet<_> = self.causes.iter().map(|part| part.node).collect();
+            let nodes: BTreeSet<_> = self.causes.iter().map(|part| part.affected_node(history)).collect();
             for record in nodes.into_iter().filter_map(|node| history.records.get(node)) {
                 sites.extend(record.relayed_sites.iter().map(String::as_str));
             }

@@ -86,6 +86,15 @@ fn a_cut_and_a_database_outage_are_two_incidents() {
 }
 
 #[test]
+fn the_outage_of_a_collecting_link_affects_only_the_collected_site() {
+    let collector = status(
+        "b",
+        json!({ "complete": [{ "origin": "a" }], "outages": [outage("a", "timeout", [100, 400, 700])] }),
+    );
+    assert_eq!(rows(&[collector]), ["100 400 700 a nothing"]);
+}
+
+#[test]
 fn a_broker_outage_is_one_incident_but_two_overlapping_cuts_are_not() {
     let site = |name, times| status(name, json!({ "outages": [outage("eu", "timeout", times)] }));
     let writer =

@@ -102,7 +102,8 @@ def inputs(lines):
         elif program == "Packetboat":
             vmagent_cpu = results.get((row, "vmagent"), {}).get("cpu")
             costs = [cell(row, figure) for figure in ("ratio", "written", "response_ms", "memory")]
-            traffic.append([result["title"], f"{result['rate']:,}", cell(row, "cpu"), vmagent_cpu, *costs])
+            rate = f"{result['rate']:,}" if result["rate"] else "unlimited"
+            traffic.append([result["title"], rate, cell(row, "cpu"), vmagent_cpu, *costs])
 
     runs = lines[0]["runs"]
     text = f"The results are medians of {runs} runs. " if runs > 1 else ""

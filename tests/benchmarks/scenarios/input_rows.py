@@ -11,6 +11,7 @@ FULL_RATE = formats.SERIES
 LOW_RATE = formats.SERIES // 10
 SCRIPT_RATE = 33
 POLLED_TARGETS = 24
+BURST_METRICS = 1_500_000
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,8 @@ class Row:
     # One of remote_write, remote_write+tls, graphite, ring and agent.
     output: str = "remote_write"
     has_new_names: bool = False
+    # Whether the producer sends BURST_METRICS as fast as the relay reads them. `rate` then only spaces their timestamps.
+    is_burst: bool = False
 
     def beside_vmagent(self) -> "Row":
         return replace(self, vmagent_peer=self.peer)
@@ -35,6 +38,7 @@ class Row:
 SCRIPT = Row("plaintext, one connection per metric", "graphite", formats.dotted_lines, 1, SCRIPT_RATE, peers.Script).beside_vmagent()
 DOTTED = Row("plaintext, dotted", "graphite", formats.dotted_lines, 80, FULL_RATE).beside_vmagent()
 TAGGED = replace(DOTTED, title="plaintext, tagged", encode=formats.tagged_lines)
+BURST = replace(TAGGED, title="a burst of 1.5 million tagged lines", metrics_per_message=2000, is_burst=True)
 ONLY_OURS = replace(DOTTED, vmagent_peer=None)
 REMOTE_WRITE = Row("remote write, 2,000 per request", "remote_write", formats.remote_write_request, 2000, FULL_RATE, peers.RemoteWrite).beside_vmagent()
 OTLP = Row("OTLP, 2,000 per request", "otlp", formats.otlp_request, 2000, FULL_RATE, peers.Otlp, peers.VmagentOtlp)
@@ -69,4 +73,6 @@ ROWS = {
     "to-ring": replace(ONLY_OURS, title="plaintext to a ring of 12", output="ring"),
     "to-agent": replace(ONLY_OURS, title="plaintext to another agent", output="agent"),
     "remote-write-to-graphite": replace(REMOTE_WRITE, title="remote write to Graphite", output="graphite", vmagent_peer=None),
+    "burst": BURST,
+    "burst-new-names": replace(BURST, title="the same with every name new", has_new_names=True),
 }

@@ -3,7 +3,8 @@
 
 In each row, all relays get the same metrics at the same time, with their default settings. They forward them to a remote
 write stub, unless the row names another output. vmagent has no STOMP input, so it gets the script's metrics as plaintext.
-A row fails unless every metric arrives. The row `commands` times the commands that a user waits for.
+A burst keeps both cores busy, so there the relays take turns. A row fails unless every metric arrives. The row `commands`
+times the commands that a user waits for.
 """
 
 import argparse
@@ -30,7 +31,7 @@ import input_peers as peers
 from everyday import HOST, PACKETBOAT, WAIT_SECONDS, Port, Relay
 from input_commands import measure_fsync, time_commands
 from input_formats import generate_samples
-from input_rows import POLLED_TARGETS, ROWS, Row
+from input_rows import BURST_METRICS, POLLED_TARGETS, ROWS, Row
 from remote_write_speed import PROGRAMS
 
 # At the low rate, every series has had its first value by then.
@@ -133,11 +134,24 @@ class MeasuredRelay(Relay):
             raise RuntimeError(f"{self.row.title}: {self.name} got only {metrics / seconds:.0f} metrics per second")
         await self.has_counted(self.delivered, self.sent())
 
-        results = {"cpu": 1e6 * (cpu - cpu_before) / metrics, "written": (written - written_before) / metrics}
-        results["memory"] = self.proc("status", "VmHWM") / 1024
+        results = self.usage_per_metric(cpu - cpu_before, written - written_before, metrics)
         if self.producer and self.producer.waits:
             results["response_ms"] = 1000 * statistics.median(self.response_times)
         return results
+
+    async def measure_burst(self, messages: list[bytes]) -> Results:
+        cpu_before, written_before, _ = self.used()
+        for message in messages:
+            await self.producer.send(message)
+            # Let the stub read.
+            await asyncio.sleep(0)
+        await self.has_counted(self.delivered, BURST_METRICS)
+
+        cpu, written, _ = self.used()
+        return self.usage_per_metric(cpu - cpu_before, written - written_before, BURST_METRICS)
+
+    def usage_per_metric(self, cpu_seconds: float, written_bytes: int, metrics: int) -> Results:
+        return {"cpu": 1e6 * cpu_seconds / metrics, "written": written_bytes / metrics, "memory": self.proc("status", "VmHWM") / 1024}
 
 
 class Agent(MeasuredRelay):
@@ -221,10 +235,10 @@ class Vmagent(MeasuredRelay):
 
 def generate_messages(row: Row, options: argparse.Namespace) -> list[bytes]:
     # The timestamps end in the past, so that no relay holds a sample back.
-    seconds = WARM_UP_SECONDS + options.seconds + 1
-    samples = generate_samples(options.seed, time.time() - seconds, row.rate, row.has_new_names)
+    metrics = BURST_METRICS if row.is_burst else (WARM_UP_SECONDS + options.seconds + 1) * row.rate
+    samples = generate_samples(options.seed, time.time() - metrics / row.rate, row.rate, row.has_new_names)
 
-    count = seconds * row.rate // row.metrics_per_message
+    count = metrics // row.metrics_per_message
     if issubclass(row.peer, peers.Exporter):
         count = DISTINCT_PAGES * POLLED_TARGETS
     return [row.encode(list(itertools.islice(samples, row.metrics_per_message))) for _ in range(count)]
@@ -251,10 +265,13 @@ async def measure(name: str, options: argparse.Namespace, barrier: threading.Bar
         await relay.open(stack)
     print(f"{name}: " + ", ".join(f"{relay.name} has PID {relay.process.pid}" for relay in relays), file=sys.stderr, flush=True)
 
-    # The relays take turns, so that none runs on the caches that another has just warmed up or evicted.
-    began = time.monotonic()
-    offset = row.metrics_per_message / row.rate / len(relays)
-    results = await asyncio.gather(*(relay.measure(messages, began + number * offset, options.seconds) for number, relay in enumerate(relays)))
+    if row.is_burst:
+        results = [await relay.measure_burst(messages) for relay in relays]
+    else:
+        # The relays take turns, so that none runs on the caches that another has just warmed up or evicted.
+        began = time.monotonic()
+        offset = row.metrics_per_message / row.rate / len(relays)
+        results = await asyncio.gather(*(relay.measure(messages, began + number * offset, options.seconds) for number, relay in enumerate(relays)))
     return [{"row": name, "program": relay.name} | own for relay, own in zip(relays, results, strict=True)]
 
 
@@ -265,8 +282,12 @@ def run_row(name: str, options: argparse.Namespace, barrier: threading.Barrier) 
 
 
 def run_once(options: argparse.Namespace) -> list[Results]:
+    steady_rows = [name for name in options.rows if name in ROWS and not ROWS[name].is_burst]
+    turns = list(itertools.batched(steady_rows, ROWS_PER_TURN, strict=False))
+    turns += [(name,) for name in options.rows if name in ROWS and ROWS[name].is_burst]
+
     results = []
-    for names in itertools.batched([name for name in options.rows if name in ROWS], ROWS_PER_TURN, strict=False):
+    for names in turns:
         with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(names)) as pool:
             barrier = manager.Barrier(len(names))
             for future in [pool.submit(run_row, name, options, barrier) for name in names]:
@@ -293,7 +314,7 @@ def combine_runs(runs: list[list[Results]]) -> list[Results]:
 
     combined = []
     for (name, program), own in values.items():
-        description = {"title": ROWS[name].title, "rate": ROWS[name].rate} if name in ROWS else {}
+        description = {"title": ROWS[name].title, "rate": None if ROWS[name].is_burst else ROWS[name].rate} if name in ROWS else {}
         combined.append({"row": name, "program": program} | description | {figure: statistics.median(all) for figure, all in own.items()})
     return combined
 

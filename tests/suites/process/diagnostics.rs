@@ -227,6 +227,8 @@ fn each_receipt_counts_its_own_lines_over_the_cardinality_limit() {
             "emit",
             "--to",
             &site.deployment.node("edge").stomp_address().to_string(),
+            "--timeout",
+            "1m",
             "--no-host",
             name,
             "1",

@@ -18,7 +18,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 fn run_emit(to: SocketAddr, arguments: &[&str], input: Stdio) -> Output {
     let to = to.to_string();
     Command::new(binary_path())
-        .args(["emit", "--to", &to])
+        .args(["emit", "--to", &to, "--timeout", "1m"])
         .args(arguments)
         .stdin(input)
         .output()

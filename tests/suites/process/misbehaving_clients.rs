@@ -153,6 +153,10 @@ fn without_free_file_descriptors_an_agent_waits_and_recovers() {
             .count();
         ok_if(count >= 64, count)
     });
+    poll_until(TEST_TIMEOUT, "the first failure in the log", || {
+        let log = agent.log();
+        ok_if(log.contains("accept failed, retrying"), log)
+    });
     sleep_in_real_time(Duration::from_secs(3));
 
     assert!(agent.is_running());

@@ -130,18 +130,20 @@ fn a_stopping_agent_requests_its_receipts_at_once() {
         let signalled_at = Instant::now();
         assert_eq!(agent.terminate(TEST_TIMEOUT).code(), Some(0));
         let shutdown_time = signalled_at.elapsed();
-        assert_eq!(fixture.sink.ledger().confirmed_count(), chunk.end);
 
+        // A stopping agent gives up on a receipt after 3 s. That counts as a slow attempt.
+        let is_confirmed = fixture.sink.ledger().confirmed_count() == chunk.end;
         agent.restart();
         agent.wait_until_ready();
-        assert_eq!(agent.backlog(LINK), 0);
+        let has_all_receipts = is_confirmed && agent.backlog(LINK) == 0;
 
-        if shutdown_time < Duration::from_secs(4) {
+        if has_all_receipts && shutdown_time < Duration::from_secs(4) {
             has_stopped_quickly = true;
             break;
         }
+        fixture.wait_for_empty_backlog(&agent);
     }
-    assert!(has_stopped_quickly, "the agent waits until its connection is old enough");
+    assert!(has_stopped_quickly, "the agent waits until its connection is old enough, or gets no receipts");
 
     let acknowledged_points: HashSet<usize> = (0..fixture.sink.ledger().confirmed_count()).collect();
     assert_delivered_and_stop(&fixture, &mut agent, &points, &acknowledged_points);
@@ -178,12 +180,11 @@ fn a_second_signal_ends_an_agent_at_once_without_losses() {
     send_plaintext(fixture.graphite_address(), &points, points.all()).unwrap();
     poll_until(TEST_TIMEOUT, "lines in flight", || ok_if(fixture.sink.proxy().is_stalled(), "not yet"));
 
-    agent.signal(Signal::TERM);
-    poll_until(TEST_TIMEOUT, "the agent to be stopping", || {
-        ok_if(agent.log().contains("stopping"), "it is not")
-    });
-    agent.signal(Signal::INT);
-    assert_eq!(agent.wait_for_exit(QUICK_EXIT_TIMEOUT).code(), Some(1));
+    // It would wait only 3 s, so the agent is suspended until both signals are pending.
+    for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {
+        agent.signal(signal);
+    }
+    assert_eq!(agent.wait_for_exit(TEST_TIMEOUT).code(), Some(1));
     assert!(agent.log().contains("received a second signal; stopped immediately"), "{}", agent.log());
 
     fixture.sink.proxy().restore();

@@ -143,7 +143,11 @@ fn by_emit_from_a_pipe() {
         FILE_FORMATS.map(|(name, save, cause)| (name, save, cause.filter(|cause| *cause != "UTF-16")));
     check_file_formats(formats, |agent, file| {
         Some(lossy_text(
-            &run_with_stdin(&["emit", "--to", &agent.ports().stomp_address().to_string(), "-"], file).stderr,
+            &run_with_stdin(
+                &["emit", "--timeout", "1m", "--to", &agent.ports().stomp_address().to_string(), "-"],
+                file,
+            )
+            .stderr,
         ))
     });
 }
@@ -156,7 +160,7 @@ fn the_last_line_of_a_file_needs_no_line_end() {
     fs::write(&path, "a 1 1700000000\nb 2").unwrap();
 
     let mut emit = Command::new(binary_path());
-    emit.args(["emit", "--to", &agent.ports().stomp_address().to_string(), "-"])
+    emit.args(["emit", "--timeout", "1m", "--to", &agent.ports().stomp_address().to_string(), "-"])
         .stdin(File::open(path).unwrap());
     assert_eq!(lossy_text(&emit.output().unwrap().stdout), "accepted 2 of 2\n");
 }

@@ -147,9 +147,12 @@ fn grpc_frame(compression_flag: u8, message: &[u8]) -> Vec<u8> {
 
 /// A pipeline that only reads bodies. Its spool is closed.
 fn new_pipeline() -> SeriesIngestPipeline {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = std::env::temp_dir().join(format!("packetboat-fuzz-{}", std::process::id()));
+    std::fs::create_dir(&dir).unwrap();
     let clock = Clock::system();
-    let spool = Spool::open(SpoolConfig::with_one_link(dir.path(), "a", "eu"), clock.now()).unwrap();
+    let spool = Spool::open(SpoolConfig::with_one_link(&dir, "a", "eu"), clock.now()).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
+
     let (spool, _thread) = SpoolHandle::new(spool, Arc::new(()), clock.clone());
     let metrics = Arc::new(NodeMetrics::new().unwrap());
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::packetboat::binary_path;
 
 /// The root of the repository.
-pub const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// A page of the manual.
 pub struct ManualPage {

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 use super::network::VirtualHost;
 
+use crate::manual::REPOSITORY_ROOT;
+
 /// A point-to-point link. It starts without faults, and with a round trip of 100 ms.
 #[derive(Debug)]
 pub struct PacketLink {
@@ -27,7 +29,7 @@ impl PacketLink {
     /// If the hosts cannot have a tun device.
     pub fn between(near: &VirtualHost, far: &VirtualHost, seed: u64) -> Self {
         let mut relay = Command::new("python3")
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("benchmarks/scenarios/packet_link.py"))
+            .arg(Path::new(REPOSITORY_ROOT).join("tests/benchmarks/scenarios/packet_link.py"))
             .args([near.namespace_path(), far.namespace_path()])
             .args(["0", &seed.to_string()])
             .stdin(Stdio::piped())

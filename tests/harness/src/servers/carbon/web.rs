@@ -4,7 +4,7 @@ use super::{CarbonCache, PYTHON, wait_until_listening};
 use crate::ports::TestPort;
 use crate::process::ChildProcess;
 
-const SERVER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/graphite/serve.py");
+const SERVER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/graphite/serve.py");
 
 /// A running graphite-web.
 #[derive(Debug)]

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::manual::REPOSITORY_ROOT;
 use crate::process::ChildProcess;
 
 /// The `node_modules` directory.
@@ -10,7 +11,7 @@ use crate::process::ChildProcess;
 /// # Panics
 /// If it is not there.
 pub fn modules_dir() -> PathBuf {
-    let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/node/node_modules");
+    let default_path = Path::new(REPOSITORY_ROOT).join("target/node/node_modules");
     let modules = std::env::var_os("PACKETBOAT_NODE_MODULES").map_or(default_path, PathBuf::from);
     assert!(modules.is_dir(), "{} is not there: tests/run makes it", modules.display());
     modules
@@ -21,7 +22,8 @@ pub fn modules_dir() -> PathBuf {
 /// # Panics
 /// If it fails. The message contains its output.
 pub fn run_browser_script(script: &str, arguments: &[&str]) {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+    let script = Path::new(REPOSITORY_ROOT)
+        .join("tests")
         .join("fixtures/browser")
         .join(script);
     let mut command: Command = ChildProcess::command("/usr/bin/node");

@@ -27,7 +27,7 @@ const UNLIMITED_CACHE_SETTINGS: &str =
     "MAX_CACHE_SIZE = inf\nMAX_UPDATES_PER_SECOND = inf\nCARBON_METRIC_INTERVAL = 10\n";
 /// The package's configuration directory.
 const PACKAGED_CONFIG_DIR: &str = "/etc/carbon";
-const DATABASES_MANUAL: &str = include_str!("../../../docs/reference/databases.md");
+const DATABASES_MANUAL: &str = include_str!("../../../../docs/reference/databases.md");
 
 /// A running carbon-cache with tags disabled. Except with [`CarbonCache::start_with_debian_defaults`], retention is
 /// `1s:1d` and file creation is not rate-limited.

@@ -10,7 +10,7 @@ use crate::ports::TestPort;
 use crate::process::ChildProcess;
 use crate::scratch::ScratchDir;
 
-const SENDERS_MANUAL: &str = include_str!("../../../docs/reference/inputs.md");
+const SENDERS_MANUAL: &str = include_str!("../../../../docs/reference/inputs.md");
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the first file that the recipe under `heading` writes, with the ports of this agent.

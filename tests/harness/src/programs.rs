@@ -61,7 +61,7 @@ impl ProgramBundle {
 
 /// The `packetboat` of the previous release.
 pub fn previous_release() -> PathBuf {
-    let commits = include_str!("../fixtures/released/commits.txt");
+    let commits = include_str!("../../fixtures/released/commits.txt");
     let commit = commits.lines().next_back().unwrap();
     ProgramBundle::Released.path(commit).join("packetboat")
 }

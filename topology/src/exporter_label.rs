@@ -120,6 +120,18 @@ fn split_name_and_value(tag: &str) -> Option<(&str, &str)> {
     Some((&tag[..equals], &tag[equals + 1..]))
 }
 
+/// Splits a `tag` that is a classic Prometheus label, and needs no decoding. `None` for any other tag, and for a name that
+/// starts with `_`.
+#[inline]
+pub fn parse_plain_label(tag: &str) -> Option<(&[u8], &[u8])> {
+    let name_bytes = Charset::LabelName.prefix_len(tag.as_bytes());
+    let (name, rest) = tag.as_bytes().split_at(name_bytes);
+    let value = rest.strip_prefix(b"=")?;
+
+    let is_plain = name.first()?.is_ascii_alphabetic() && char::from(*value.first()?) != ENCODED_LABEL_MARKER;
+    is_plain.then_some((name, value))
+}
+
 /// One tag of a stored name.
 #[derive(Debug, Clone, Copy)]
 struct TagWithOriginalLabel<'a> {

@@ -25,6 +25,32 @@ pub fn labels_from_series_name<'a>(
     labels
 }
 
+/// The fast path of [`labels_from_series_name`] without templates, for a name whose tags are valid labels as they are.
+/// Overwrites `labels`, and returns `None` for any other name.
+pub(super) fn read_plain_labels<'a>(name: &'a str, labels: &mut Vec<LabelPair<'a>>) -> Option<()> {
+    let (path, tags) = exporter_label::split_tags(name);
+    if path.is_empty() {
+        return None;
+    }
+
+    labels.clear();
+    labels.push((NAME_LABEL, path.as_bytes()));
+    let mut is_sorted = true;
+    for tag in tags {
+        let (label, value) = exporter_label::parse_plain_label(tag)?;
+        is_sorted &= labels.last().is_some_and(|(previous, _)| previous.iter().lt(label));
+        labels.push((label, value));
+    }
+
+    if !is_sorted {
+        labels.sort_unstable_by(|(label, _), (other, _)| label.iter().cmp(*other));
+        if labels.array_windows().any(|[(label, _), (next, _)]| label == next) {
+            return None;
+        }
+    }
+    Some(())
+}
+
 /// Like [`labels_from_series_name`], but overwrites `labels`.
 pub(super) fn read_labels<'a>(
     name: &'a str,

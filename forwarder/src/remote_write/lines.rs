@@ -1,16 +1,18 @@
 //! Converts between entries and lines. [`exporter_label::sample`] describes the line format.
 
+use std::ops::Range;
+
 use topology::exporter_label;
 use topology::exporter_label::sample::{split_non_finite_value, write_value_and_timestamp};
 use topology::model::LabelExtractionTemplate;
 
-use super::labels::read_labels;
-use super::protobuf::{put_fixed64_field, put_message_field, put_nonzero_varint_field};
-use super::schema::{self, narrow_field_number};
-use super::series::put_label;
+use super::labels::{read_labels, read_plain_labels};
+use super::protobuf::{put_fixed64_field, put_message_field, put_nonzero_varint_field, put_varint};
+use super::schema::{self, SERIES_KEY, narrow_field_number};
+use super::series::{encoded_label_len, put_label};
 use super::{
-    LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteEntry, RemoteWriteEntryKind,
-    RemoteWriteItem, RemoteWriteSample, RemoteWriteSeries,
+    LabelPair, LineConversionOmissions, MalformedProtobufError, NAME_LABEL, RemoteWriteEntry,
+    RemoteWriteEntryKind, RemoteWriteItem, RemoteWriteSample, RemoteWriteSeries,
 };
 use crate::sizes::MAX_LINE_BYTES;
 
@@ -118,31 +120,33 @@ pub(crate) fn encode_lines_as_entries(
     mut on_entry: impl FnMut(RemoteWriteEntry<'_>),
 ) -> Result<(), MalformedProtobufError> {
     let mut parser = StoredLineParser::new(str::from_utf8(lines).map_err(|_| MalformedProtobufError)?);
+    let mut plain_labels = Vec::new();
     let mut labels = Vec::new();
+    let mut sample = FloatSampleField::default();
     entries.reserve(2 * lines.len());
 
     while !parser.rest.is_empty() {
         let (name, value, time_ms) = parser.parse_next().ok_or(MalformedProtobufError)?;
-        read_labels(name, templates, &mut labels);
+        let sample = sample.encode(value, time_ms);
 
         let entry_start = entries.len();
-        let mut label_bytes = 0;
-        let mut content_bytes = 0;
-        put_message_field(narrow_field_number(schema::V1_REQUEST_SERIES), entries, |out| {
-            let content_start = out.len();
-            for (label, value) in &labels {
-                put_label(label.as_bytes(), value.as_bytes(), out);
-            }
-            label_bytes = out.len() - content_start;
+        let label_bytes = if templates.is_empty() && read_plain_labels(name, &mut plain_labels).is_some() {
+            put_entry(plain_labels.iter().copied(), sample, entries)
+        } else {
+            read_labels(name, templates, &mut labels);
+            put_entry(
+                labels
+                    .iter()
+                    .map(|(label, value)| (label.as_bytes(), value.as_bytes())),
+                sample,
+                entries,
+            )
+        };
 
-            put_float_sample(value, time_ms, out);
-            content_bytes = out.len() - content_start;
-        });
-
-        let content = &entries[entries.len() - content_bytes..];
+        let labels_end = entries.len() - sample.len();
         on_entry(RemoteWriteEntry {
             bytes: &entries[entry_start..],
-            labels: &content[..label_bytes],
+            labels: &entries[labels_end - label_bytes..labels_end],
             kind: RemoteWriteEntryKind::Float,
             time_ms,
         });
@@ -150,13 +154,57 @@ pub(crate) fn encode_lines_as_entries(
     Ok(())
 }
 
+/// Appends a series with these `labels` and the encoded `sample`. Returns the size of the encoded labels.
 #[inline]
-fn put_float_sample(value: f64, time_ms: i64, out: &mut Vec<u8>) {
-    put_message_field(narrow_field_number(schema::SERIES_SAMPLES), out, |out| {
-        // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
-        put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), value.to_bits(), out);
-        put_nonzero_varint_field(narrow_field_number(schema::SAMPLE_TIMESTAMP), time_ms.cast_unsigned(), out);
-    });
+fn put_entry<'a>(
+    labels: impl Iterator<Item = LabelPair<'a>> + Clone,
+    sample: &[u8],
+    out: &mut Vec<u8>,
+) -> usize {
+    let label_bytes: usize = labels
+        .clone()
+        .map(|(label, value)| encoded_label_len(label, value))
+        .sum();
+
+    out.push(SERIES_KEY);
+    put_varint((label_bytes + sample.len()) as u64, out);
+    for (label, value) in labels {
+        put_label(label, value, out);
+    }
+    out.extend_from_slice(sample);
+    label_bytes
+}
+
+/// The encoded sample of the previous line. Most lines repeat its timestamp, so only the value has to be replaced.
+#[derive(Default)]
+struct FloatSampleField {
+    bytes: Vec<u8>,
+    time_ms: Option<i64>,
+}
+
+impl FloatSampleField {
+    /// The value follows the key and the length of the sample, and its own key.
+    const VALUE_RANGE: Range<usize> = 3..11;
+
+    #[inline]
+    fn encode(&mut self, value: f64, time_ms: i64) -> &[u8] {
+        if self.time_ms != Some(time_ms) {
+            self.time_ms = Some(time_ms);
+            self.bytes.clear();
+            put_message_field(narrow_field_number(schema::SERIES_SAMPLES), &mut self.bytes, |out| {
+                // Always write the value. Otherwise -0 would be omitted as the default and arrive as 0.
+                put_fixed64_field(narrow_field_number(schema::SAMPLE_VALUE), 0, out);
+                put_nonzero_varint_field(
+                    narrow_field_number(schema::SAMPLE_TIMESTAMP),
+                    time_ms.cast_unsigned(),
+                    out,
+                );
+            });
+        }
+
+        self.bytes[Self::VALUE_RANGE].copy_from_slice(&value.to_le_bytes());
+        &self.bytes
+    }
 }
 
 /// Parses the lines of a batch.

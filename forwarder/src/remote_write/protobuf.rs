@@ -151,6 +151,12 @@ pub fn put_bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
+/// The number of bytes that [`put_bytes_field`] appends for content of this `length`.
+#[inline]
+pub(super) fn bytes_field_len(length: usize) -> usize {
+    1 + prost::length_delimiter_len(length) + length
+}
+
 /// Appends a field with the bytes that `write` appends.
 #[inline]
 pub fn put_message_field(field: u8, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {

@@ -1,6 +1,8 @@
 //! The protobuf field numbers of remote write, named `MESSAGE_FIELD`. A name without a version applies to both 1.0 and
 //! 2.0.
 
+use super::protobuf::{WIRE_TYPE_BYTES, WIRE_TYPE_FIXED64, WIRE_TYPE_VARINT, field_key};
+
 pub(super) const V1_REQUEST_SERIES: u64 = 1;
 pub(super) const V1_REQUEST_METADATA: u64 = 3;
 pub(super) const V2_REQUEST_SYMBOLS: u64 = 4;
@@ -45,3 +47,19 @@ pub(super) const fn narrow_field_number(field_number: u64) -> u8 {
     debug_assert!(field_number < 16);
     field_number.to_le_bytes()[0]
 }
+
+// The first byte of each field that the fast paths read or write.
+pub(super) const SERIES_KEY: u8 = field_key(narrow_field_number(V1_REQUEST_SERIES), WIRE_TYPE_BYTES);
+pub(super) const LABEL_KEY: u8 = field_key(narrow_field_number(LABELS), WIRE_TYPE_BYTES);
+pub(super) const LABEL_NAME_KEY: u8 = field_key(narrow_field_number(V1_LABEL_NAME), WIRE_TYPE_BYTES);
+pub(super) const LABEL_VALUE_KEY: u8 = field_key(narrow_field_number(V1_LABEL_VALUE), WIRE_TYPE_BYTES);
+pub(super) const SAMPLE_KEY: u8 = field_key(narrow_field_number(SERIES_SAMPLES), WIRE_TYPE_BYTES);
+pub(super) const SAMPLE_VALUE_KEY: u8 = field_key(narrow_field_number(SAMPLE_VALUE), WIRE_TYPE_FIXED64);
+pub(super) const SAMPLE_TIMESTAMP_KEY: u8 =
+    field_key(narrow_field_number(SAMPLE_TIMESTAMP), WIRE_TYPE_VARINT);
+pub(super) const METADATA_KEY: u8 = field_key(narrow_field_number(SERIES_METADATA), WIRE_TYPE_BYTES);
+pub(super) const METADATA_TYPE_KEY: u8 = field_key(narrow_field_number(METADATA_TYPE), WIRE_TYPE_VARINT);
+pub(super) const METADATA_HELP_KEY: u8 = field_key(narrow_field_number(V1_METADATA_HELP), WIRE_TYPE_BYTES);
+pub(super) const METADATA_UNIT_KEY: u8 = field_key(narrow_field_number(V1_METADATA_UNIT), WIRE_TYPE_BYTES);
+pub(super) const START_TIMESTAMP_KEY: u8 =
+    field_key(narrow_field_number(SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);

@@ -7,10 +7,10 @@ use topology::exporter_label::{TagEdits, resembles_metric_name_label};
 use super::RemoteWriteParseError;
 use super::histogram::RemoteWriteHistogram;
 use super::protobuf::{
-    MalformedProtobufError, ProtobufReader, ProtobufValue, put_bytes_field, put_fixed64_field,
-    put_message_field, put_nonzero_varint_field, put_varint, read_varint,
+    CONTINUATION_BIT, MalformedProtobufError, ProtobufReader, ProtobufValue, bytes_field_len,
+    put_bytes_field, put_fixed64_field, put_message_field, put_nonzero_varint_field, put_varint, read_varint,
 };
-use super::schema::{self, narrow_field_number};
+use super::schema::{self, LABEL_KEY, LABEL_NAME_KEY, LABEL_VALUE_KEY, narrow_field_number};
 
 /// The label that holds the name of a series.
 pub const NAME_LABEL: &[u8] = b"__name__";
@@ -526,8 +526,28 @@ fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out
 }
 
 /// Appends a label of version 1.
-#[inline]
+#[inline(always)]
 pub(super) fn put_label(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    // Nearly all labels have lengths of one byte each.
+    if let (Ok(name_bytes), Ok(value_bytes)) = (u8::try_from(name.len()), u8::try_from(value.len()))
+        && let label_bytes @ ..CONTINUATION_BIT = name_bytes.saturating_add(value_bytes).saturating_add(4)
+    {
+        out.extend_from_slice(&[LABEL_KEY, label_bytes, LABEL_NAME_KEY, name_bytes]);
+        out.extend_from_slice(name);
+        out.extend_from_slice(&[LABEL_VALUE_KEY, value_bytes]);
+        out.extend_from_slice(value);
+    } else {
+        put_long_label(name, value, out);
+    }
+}
+
+/// The number of bytes that [`put_label`] appends.
+#[inline]
+pub(super) fn encoded_label_len(name: &[u8], value: &[u8]) -> usize {
+    bytes_field_len(bytes_field_len(name.len()) + bytes_field_len(value.len()))
+}
+
+fn put_long_label(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     put_message_field(narrow_field_number(schema::LABELS), out, |out| {
         put_bytes_field(narrow_field_number(schema::V1_LABEL_NAME), name, out);
         put_bytes_field(narrow_field_number(schema::V1_LABEL_VALUE), value, out);

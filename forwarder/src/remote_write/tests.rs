@@ -370,6 +370,18 @@ proptest! {
         prop_assert_eq!(entries, parse_entries(&message).unwrap().into_iter().map(describe).collect::<Vec<_>>());
     }
 
+    #[test]
+    fn plain_labels_are_those_of_the_general_path(
+        name in "[a.%é]{0,3}(;([aAb_1][ab_1]?|__name__|packetboat%verbatim|a.)?=?([x|%=][x=]{0,2}|%41|x{120,130})?){0,3}|a(;[aAb][a1]?=[xy]){0,5}",
+    ) {
+        let mut plain_labels = Vec::new();
+        if labels::read_plain_labels(&name, &mut plain_labels).is_some() {
+            let labels = labels_from_series_name(&name, &[]);
+            let labels: Vec<_> = labels.iter().map(|(label, value)| (label.as_bytes(), value.as_bytes())).collect();
+            prop_assert_eq!(plain_labels, labels);
+        }
+    }
+
     /// Prometheus silently drops a series with invalid labels.
     #[test]
     fn every_name_has_valid_labels_and_no_tag_decides_the_name(name in "\\PC{0,30}|[a.;=_1~é]{0,30}|z;[-_é]{2}name[-_.]{2}=a") {
@@ -526,6 +538,26 @@ fn the_series_of_common_exporters_are_copied() {
 
         let mut message = RemoteWriteParser::new(&bytes, RemoteWriteVersion::V1).unwrap();
         assert_eq!(message.copy_verbatim_while(|_, _| true), 1, "{name}");
+    }
+}
+
+#[test]
+fn common_names_have_plain_labels() {
+    for name in ["collectd.web-1.load", "up;job=node;instance=db1:9100", "gpu_temp;UUID=a%b;site=Zürich"] {
+        assert!(labels::read_plain_labels(name, &mut Vec::new()).is_some(), "{name}");
+    }
+}
+
+#[test]
+fn a_label_of_any_length_is_encoded_as_its_fields() {
+    for (name_bytes, value_bytes) in (0..300).flat_map(|length| [(3, length), (length, 3), (length, length)])
+    {
+        let (name, value) = (vec![b'n'; name_bytes], vec![b'v'; value_bytes]);
+        let mut label = Vec::new();
+        series::put_label(&name, &value, &mut label);
+
+        assert_eq!(label, bytes_field(1, &[bytes_field(1, &name), bytes_field(2, &value)].concat()));
+        assert_eq!(label.len(), series::encoded_label_len(&name, &value));
     }
 }
 

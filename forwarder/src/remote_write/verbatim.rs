@@ -6,27 +6,13 @@
 use topology::exporter_label::{Charset, TagEdits, write_tag};
 
 use super::NAME_LABEL;
-use super::protobuf::{
-    CONTINUATION_BIT, ProtobufReader, WIRE_TYPE_BYTES, WIRE_TYPE_FIXED64, WIRE_TYPE_VARINT, field_key,
-    put_message_field, read_varint,
+use super::protobuf::{CONTINUATION_BIT, ProtobufReader, put_message_field, read_varint};
+use super::schema::{
+    self, LABEL_KEY, LABEL_NAME_KEY, LABEL_VALUE_KEY, METADATA_HELP_KEY, METADATA_KEY, METADATA_TYPE_KEY,
+    METADATA_UNIT_KEY, SAMPLE_KEY, SAMPLE_TIMESTAMP_KEY, SAMPLE_VALUE_KEY, SERIES_KEY, START_TIMESTAMP_KEY,
+    narrow_field_number,
 };
-use super::schema::{self, narrow_field_number};
 use super::series::put_label;
-
-// The first byte of each field that the fast path expects.
-const SERIES_KEY: u8 = field_key(narrow_field_number(schema::V1_REQUEST_SERIES), WIRE_TYPE_BYTES);
-const LABEL_KEY: u8 = field_key(narrow_field_number(schema::LABELS), WIRE_TYPE_BYTES);
-const LABEL_NAME_KEY: u8 = field_key(narrow_field_number(schema::V1_LABEL_NAME), WIRE_TYPE_BYTES);
-const LABEL_VALUE_KEY: u8 = field_key(narrow_field_number(schema::V1_LABEL_VALUE), WIRE_TYPE_BYTES);
-const SAMPLE_KEY: u8 = field_key(narrow_field_number(schema::SERIES_SAMPLES), WIRE_TYPE_BYTES);
-const SAMPLE_VALUE_KEY: u8 = field_key(narrow_field_number(schema::SAMPLE_VALUE), WIRE_TYPE_FIXED64);
-const SAMPLE_TIMESTAMP_KEY: u8 = field_key(narrow_field_number(schema::SAMPLE_TIMESTAMP), WIRE_TYPE_VARINT);
-const METADATA_KEY: u8 = field_key(narrow_field_number(schema::SERIES_METADATA), WIRE_TYPE_BYTES);
-const METADATA_TYPE_KEY: u8 = field_key(narrow_field_number(schema::METADATA_TYPE), WIRE_TYPE_VARINT);
-const METADATA_HELP_KEY: u8 = field_key(narrow_field_number(schema::V1_METADATA_HELP), WIRE_TYPE_BYTES);
-const METADATA_UNIT_KEY: u8 = field_key(narrow_field_number(schema::V1_METADATA_UNIT), WIRE_TYPE_BYTES);
-const START_TIMESTAMP_KEY: u8 =
-    field_key(narrow_field_number(schema::SERIES_START_TIMESTAMP), WIRE_TYPE_VARINT);
 
 /// A series up to this size is within all limits, even with the tags that rules may add.
 const MAX_VERBATIM_SERIES_BYTES: usize = 4096;

@@ -41,6 +41,14 @@ impl Charset {
         common_charsets != 0
     }
 
+    /// The number of leading bytes of `text` that are in the set.
+    #[inline]
+    pub(super) fn prefix_len(self, text: &[u8]) -> usize {
+        text.iter()
+            .take_while(|&&byte| CHARSETS_BY_BYTE[usize::from(byte)] & self as u8 != 0)
+            .count()
+    }
+
     /// Whether `name` is within the set and does not start with a digit, as every Prometheus version requires.
     #[inline]
     pub fn is_classic_name(self, name: &[u8]) -> bool {

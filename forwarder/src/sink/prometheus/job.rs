@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::client::RemoteWriteClient;
 use super::database_state::TenantWriteStatus;
 use super::error::RemoteWriteError;
-use super::scheduler::{LeasedSampleBatch, OutgoingSample};
+use super::scheduler::{LeasedSampleBatch, OutgoingSample, job_repeats_series};
 use super::search::{RejectedSampleSearch, SampleDeliveryState};
 use super::target_info::is_within_lookback_of_any;
 use super::{SampleRejectionObserver, SampleRejectionReason, capabilities, lookup};
@@ -50,7 +50,7 @@ impl RemoteWriteJob {
         let mut database = client.database.lock();
         let now_ms = Clock::system().now_ms();
 
-        let mut states = Vec::new();
+        let mut states = Vec::with_capacity(batches.iter().map(|batch| batch.samples.len()).sum());
         for batch in &mut batches {
             let accepted_ms = *batch.lease.batch().accepted_ms.end();
             let max_time_ms = match database.clock_skew_ms {
@@ -80,7 +80,8 @@ impl RemoteWriteJob {
             .filter(|sample| sender.is_generated_target_info(&sample.entry))
             .map(|sample| sample.id)
             .collect();
-        let search = RejectedSampleSearch::new(client.for_sender(sender), states);
+        let search =
+            RejectedSampleSearch::new(client.for_sender(sender), states, job_repeats_series(&batches));
 
         Self { batches, search, generated_sample_ids: target_info_ids }
     }
@@ -142,8 +143,11 @@ impl RemoteWriteJob {
     /// would then reject the whole request. It therefore shares a request with the points only if it is known to be
     /// newer. It is skipped if a stored sample covers its timestamp, and otherwise goes in a second request.
     async fn write_samples(&mut self, is_failing: bool) -> Result<(), RemoteWriteError> {
-        let (generated_samples, mut main_request): (Vec<_>, Vec<_>) =
-            all_samples(&self.batches).partition(|sample| self.generated_sample_ids.contains(&sample.id));
+        let mut main_request = Vec::with_capacity(self.search.states.len());
+        main_request.extend(all_samples(&self.batches));
+        let generated_samples: Vec<_> = main_request
+            .extract_if(.., |sample| self.generated_sample_ids.contains(&sample.id))
+            .collect();
 
         let mut separate_request = Vec::new();
         for sample in generated_samples {

@@ -23,7 +23,7 @@ pub(super) struct LeasedSampleBatch {
     /// One sample per entry, and one entry per line.
     pub(super) samples: Vec<OutgoingSample>,
     id: u64,
-    /// The ids of the earlier batches with which it shares a series.
+    /// The ids of the earlier batches with which it shares a series, and its own id if it repeats a series.
     dependencies: HashSet<u64>,
 }
 
@@ -33,6 +33,12 @@ impl LeasedSampleBatch {
     fn may_share_request(&self, other: &Self) -> bool {
         self.sender == other.sender && self.lease.is_retry == other.lease.is_retry
     }
+}
+
+/// Whether a series has several entries in the `batches` of one job.
+pub(super) fn job_repeats_series(batches: &[LeasedSampleBatch]) -> bool {
+    let ids: HashSet<u64> = batches.iter().map(|batch| batch.id).collect();
+    batches.iter().any(|batch| !batch.dependencies.is_disjoint(&ids))
 }
 
 /// An entry of a decoded batch: a data point, or exemplars or metadata.
@@ -167,18 +173,19 @@ impl RemoteWriteScheduler {
                 .retain(|_, batch_id| self.unfinished_ids.contains(batch_id));
         }
 
-        let mut dependencies = HashSet::default();
-        for sample in &samples {
-            let Some(previous_id) = self.last_batch_by_series.insert(sample.series_hash, id) else {
-                continue;
-            };
-            if self.unfinished_ids.contains(&previous_id) {
-                dependencies.insert(previous_id);
-            }
-        }
-
         self.next_id += 1;
         self.unfinished_ids.insert(id);
+
+        let mut previous_ids: Vec<_> = samples
+            .iter()
+            .filter_map(|sample| self.last_batch_by_series.insert(sample.series_hash, id))
+            .collect();
+        previous_ids.dedup();
+        let dependencies = previous_ids
+            .into_iter()
+            .filter(|id| self.unfinished_ids.contains(id))
+            .collect();
+
         self.weight += lease.batch().weight();
         self.queue
             .push_back(LeasedSampleBatch { lease, sender, samples, id, dependencies });
@@ -218,7 +225,7 @@ impl RemoteWriteScheduler {
         batch
             .dependencies
             .iter()
-            .any(|id| !ids_in_job.contains(id) && self.unfinished_ids.contains(id))
+            .any(|id| *id != batch.id && !ids_in_job.contains(id) && self.unfinished_ids.contains(id))
     }
 
     /// Records that every sample in `batch` has been accepted or rejected.

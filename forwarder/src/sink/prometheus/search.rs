@@ -72,6 +72,8 @@ pub(super) struct RejectedSampleSearch {
     pub(super) client: RemoteWriteClient,
     /// Indexed by sample id.
     pub(super) states: Vec<SampleDeliveryState>,
+    /// Whether a series has several entries in the job.
+    repeats_series: bool,
     /// The last response text for each kind of error.
     pub(super) response_texts: BTreeMap<SampleRejectionReason, String>,
     /// The samples that have been looked up, by id and the error that prompted it.
@@ -88,10 +90,15 @@ pub(super) struct RejectedSampleSearch {
 }
 
 impl RejectedSampleSearch {
-    pub(super) fn new(client: RemoteWriteClient, states: Vec<SampleDeliveryState>) -> Self {
+    pub(super) fn new(
+        client: RemoteWriteClient,
+        states: Vec<SampleDeliveryState>,
+        repeats_series: bool,
+    ) -> Self {
         Self {
             client,
             states,
+            repeats_series,
             response_texts: BTreeMap::new(),
             looked_up: HashSet::default(),
             is_failure_persistent: false,
@@ -105,7 +112,7 @@ impl RejectedSampleSearch {
     /// Sends requests until each of the pending `samples` is accepted or rejected.
     pub(super) async fn run(
         &mut self,
-        samples: SamplesInRequest<'_>,
+        mut samples: SamplesInRequest<'_>,
         is_failing: bool,
     ) -> Result<(), RemoteWriteError> {
         self.is_failure_persistent = is_failing;
@@ -119,7 +126,13 @@ impl RejectedSampleSearch {
             0
         };
 
-        for request in dedupe_into_requests(samples, &mut self.states, self.client.has_partial_writes()) {
+        let requests = if self.repeats_series {
+            dedupe_into_requests(samples, &mut self.states, self.client.has_partial_writes())
+        } else {
+            samples.sort_by_key(|sample| sample.sort_key());
+            vec![samples]
+        };
+        for request in requests {
             self.send_until_resolved(&request).await?;
         }
 
@@ -333,8 +346,10 @@ impl RejectedSampleSearch {
             database.resumed_series.insert(lowest_series);
         }
 
-        for sample in data_points(group) {
-            database.suspect_series.remove(&sample.series_hash);
+        if !database.suspect_series.is_empty() {
+            for sample in data_points(group) {
+                database.suspect_series.remove(&sample.series_hash);
+            }
         }
     }
 

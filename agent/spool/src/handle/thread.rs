@@ -34,8 +34,8 @@ use crate::{
     SpoolTransaction, SubscriberDelivery,
 };
 
-/// A next hop counts as confirming for this long after its acks were written.
-const RECENT_ACK_WINDOW: Duration = Duration::from_secs(1);
+/// A next hop counts as confirming for this long after its acks were written. A link may send only once per second.
+const RECENT_ACK_WINDOW: Duration = Duration::from_secs(3);
 /// Maximum number of commands that run after one transaction. Appends are limited by the write permits instead.
 const MAX_DEFERRED_COMMANDS: usize = 64;
 /// The inputs whose senders usually never resend a line.
@@ -431,7 +431,7 @@ impl SpoolThread {
 
             let has_confirmations = write_acks(transaction, &coalesced_acks_by_link(group), now)?;
 
-            // While a next hop is confirming batches, the new batches will also be deleted soon.
+            // While a next hop is confirming batches, the new batches will not become a backlog.
             if has_batches && (has_confirmations || has_recent_acks) {
                 transaction.enable_inline_bodies()?;
             }

@@ -15,7 +15,9 @@ use crate::tables::seen::{DedupOutcome, SeqSetName};
 use crate::tables::tally::TallyAccount;
 use crate::{BatchTotals, DropReason, GlobalBatchId, PeerBatch, PeerBatchStorage, SealedBatch};
 
-/// This many batches, counted from the oldest, may store their body inline.
+/// A body of a few lines gains little from compaction, and is stored inline however many batches are held.
+const MAX_TINY_BODY_BYTES: usize = 256;
+/// This many batches, counted from the oldest, may store a larger body inline.
 const MAX_INLINE_BATCHES: i64 = 8;
 /// An inline body takes at most half a page.
 const MAX_INLINE_BYTES: usize = 1800;
@@ -23,8 +25,8 @@ const MAX_INLINE_BYTES: usize = 1800;
 const MAX_OLDEST_INLINE_BYTES: usize = 2 * MAX_INLINE_BYTES;
 
 impl SpoolTransaction<'_> {
-    /// Stores small bodies inline while the spool is nearly empty. A low-volume commit then writes only four pages, one
-    /// each for `batch`, `delivery`, `tally` and `seen`. Backlog rows stay narrow.
+    /// Stores tiny bodies inline, and small ones while the spool is nearly empty. A low-volume commit then writes only
+    /// four pages, one each for `batch`, `delivery`, `tally` and `seen`. Backlog rows stay narrow.
     pub(crate) fn enable_inline_bodies(&mut self) -> Result<(), rusqlite::Error> {
         let oldest = batches::next_batch_id(self.tx, BatchRowId::NONE)?.unwrap_or(self.effects.next_id);
         self.inline_from = Some(oldest);
@@ -306,7 +308,7 @@ impl SpoolTransaction<'_> {
         match id - oldest {
             0 => body_bytes <= MAX_OLDEST_INLINE_BYTES,
             1..MAX_INLINE_BATCHES => body_bytes <= MAX_INLINE_BYTES,
-            _ => false,
+            _ => body_bytes <= MAX_TINY_BODY_BYTES,
         }
     }
 }

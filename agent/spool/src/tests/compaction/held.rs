@@ -39,6 +39,28 @@ fn held_batches_keep_their_bodies_while_space_is_ample() {
 }
 
 #[test]
+fn held_batches_leave_only_tiny_bodies_inline() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut spool = sampled_spool(with_hold(one_link_config(dir.path())));
+
+    let tiny_batch = "script.runs 1 1\n";
+    for lines in [tiny_batch, &generate_batch(0)] {
+        let sealed = raw_batch(lines).seal(0);
+        let commit = |transaction: &mut SpoolTransaction<'_>| {
+            transaction.enable_inline_bodies()?;
+            transaction.append(&sealed)
+        };
+        spool.transact(commit).unwrap();
+    }
+    assert_eq!(count_rows(&spool, "body"), 1);
+
+    spool.clear_batch_cache();
+    let delivered = Lane::ALL.map(|lane| deliver_all(&mut spool, 0, lane, 0)).concat();
+    assert_eq!(delivered, tiny_batch.to_owned() + &generate_batch(0));
+    assert_consistent(dir.path());
+}
+
+#[test]
 fn a_batch_that_one_link_holds_and_another_needs_is_compacted() {
     let dir = tempfile::tempdir().unwrap();
     let mut spool = Spool::open(with_hold(two_link_config(dir.path())), WallTime(0)).unwrap();

@@ -16,6 +16,8 @@ pub(super) const MAX_NAMES: usize = 8_000_000;
 const MIN_INDEX_GROWTH: usize = 64;
 /// The index doubles, but grows by at most this many names.
 const MAX_INDEX_GROWTH: usize = 1 << 20;
+/// A rebuild loads the slots of this many names at a time.
+const PREFETCHED_NAMES: usize = 256;
 
 /// The hash of a name. A new name collides with a known name with a probability of at most 2^-41.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,6 +117,9 @@ impl NameFingerprintList {
         self.index.shrink_to_fit();
 
         for (position, &name) in self.names.iter().enumerate() {
+            if position.is_multiple_of(PREFETCHED_NAMES) {
+                self.prefetch(&self.names[position..self.names.len().min(position + PREFETCHED_NAMES)]);
+            }
             if let Err(slot) = self.probe_index(name) {
                 self.index[slot] = encode_index_slot(name, position);
             }

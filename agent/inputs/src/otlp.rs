@@ -52,8 +52,8 @@ use super::remote_write::pipeline::{
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the agent keeps reading a rejected body before it responds.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-/// Messages up to this size take about a millisecond, which does not justify a thread handoff.
-const MAX_INLINE_MESSAGE_BYTES: usize = 64 << 10;
+/// Messages up to this size take about 5 ms, which does not justify a thread handoff.
+const MAX_INLINE_MESSAGE_BYTES: usize = 512 << 10;
 /// The header that selects a non-default queue.
 const QUEUE_HEADER: &str = "packetboat-queue";
 /// Series from consecutive points are buffered up to about this size before they are split into chunks.

@@ -62,7 +62,7 @@ def reference(lines):
     def row(title, figure, site="Packetboat"):
         cells = []
         for workload in workloads:
-            ours, theirs = (results[workload, name].get(figure) for name in (site, "vmagent"))
+            ours, theirs = (results.get((workload, name), {}).get(figure) for name in (site, "vmagent"))
             cells.append(f"{short(ours)} ({short(theirs)})")
         return [title, *cells]
 

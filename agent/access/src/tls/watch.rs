@@ -37,6 +37,9 @@ pub async fn watch_certificates(
     let mut authorities: Vec<_> = ca_files.into_iter().map(AuthorityMonitor::new).collect();
 
     metrics.clear_certificates();
+    if listener_certificate.is_none() && link_certificates.is_empty() && authorities.is_empty() {
+        return stop.cancelled().await;
+    }
 
     let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -23,8 +23,7 @@ use forwarder::{
     Clock, Connect, Lane, LinkWatch, PoisonDetector, ReconnectBackoff, Sink, consume_with_reconnect,
     pump_with_reconnect,
 };
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, TryStreamExt as _};
+use futures_util::FutureExt as _;
 use line::InputKind;
 use spool::{
     LateDataPolicy, LinkIndex, LinkSet, Spool, SpoolConfig, SpoolHandle, SpoolLinkConfig, SpoolQueueConfig,
@@ -96,18 +95,16 @@ impl ConsumerTask {
 
         let report_outages = async { match watch.report_outages_to_pacer(|| Duration::ZERO).await {} };
 
-        // Unlike a join, this polls only the part that was woken.
-        let background_work =
-            async { tokio::join!(biased; forget_after_breaks, self_metrics, report_outages) };
-        let parts = FuturesUnordered::from_iter([
-            stop.run_until_cancelled(background_work).map(|_| Ok(())).boxed(),
-            self.consume_queue(dialer, &network, &spool, watch, stop)
-                .map(Ok)
-                .boxed(),
-            self.replay_own_copies(&network, &spool, watch, stop).boxed(),
-            self.retry_rejected_samples(spool.clone(), stop).boxed(),
-        ]);
-        parts.try_collect().await
+        tokio::try_join!(
+            biased;
+            stop.run_until_cancelled(forget_after_breaks).map(Ok),
+            self.consume_queue(dialer, &network, &spool, watch, stop).map(Ok),
+            self.replay_own_copies(&network, &spool, watch, stop),
+            self.retry_rejected_samples(spool.clone(), stop),
+            stop.run_until_cancelled(self_metrics).map(Ok),
+            stop.run_until_cancelled(report_outages).map(Ok),
+        )?;
+        Ok(())
     }
 
     /// Runs the lanes and the reply session until `stop`. `network` opens the connections to Graphite.

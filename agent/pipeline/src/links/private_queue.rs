@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use delivery::{ReaderDeliveryObserver, RefusalBackoff};
 use forwarder::LinkWatch;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +27,10 @@ pub(super) async fn consume_both_queues<F: Future<Output = ()>>(
     stop: &CancellationToken,
     consume: impl Fn(SubscriptionConnector, LinkWatch, CancellationToken) -> F,
 ) {
+    let mut lanes = Vec::new();
+    for subscriber in &subscribers {
+        lanes.push(consume(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()));
+    }
     let private = async {
         let Some(queue) = queue else {
             return observer.set_reads_private_queue(false);
@@ -64,11 +67,5 @@ pub(super) async fn consume_both_queues<F: Future<Output = ()>>(
         }
         observer.set_private_refusal(None);
     };
-
-    // Unlike a join, this polls only the lane that was woken.
-    let lanes = FuturesUnordered::from_iter([private.left_future()]);
-    for subscriber in &subscribers {
-        lanes.push(consume(subscriber.clone(), subscriber.lane_watch(watch), stop.clone()).right_future());
-    }
-    lanes.collect().await
+    tokio::join!(biased; private, join_all(lanes));
 }

@@ -528,9 +528,14 @@ fn write_labels(labels: &[LabelPair<'_>], interner: &mut SymbolInterner<'_>, out
 /// Appends a label of version 1.
 #[inline(always)]
 pub(super) fn put_label(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
-    // Nearly all labels have lengths of one byte each.
+    /// The name and the value each have a key and a length.
+    const FIELD_HEADER_BYTES: u8 = 4;
+
+    // In nearly all labels, each length fits into one byte.
     if let (Ok(name_bytes), Ok(value_bytes)) = (u8::try_from(name.len()), u8::try_from(value.len()))
-        && let label_bytes @ ..CONTINUATION_BIT = name_bytes.saturating_add(value_bytes).saturating_add(4)
+        && let label_bytes @ ..CONTINUATION_BIT = name_bytes
+            .saturating_add(value_bytes)
+            .saturating_add(FIELD_HEADER_BYTES)
     {
         out.extend_from_slice(&[LABEL_KEY, label_bytes, LABEL_NAME_KEY, name_bytes]);
         out.extend_from_slice(name);

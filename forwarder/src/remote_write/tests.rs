@@ -552,7 +552,8 @@ fn common_names_have_plain_labels() {
 fn a_label_of_any_length_is_encoded_as_its_fields() {
     for (name_bytes, value_bytes) in (0..300).flat_map(|length| [(3, length), (length, 3), (length, length)])
     {
-        let (name, value) = (vec![b'n'; name_bytes], vec![b'v'; value_bytes]);
+        let name = vec![b'n'; name_bytes];
+        let value = vec![b'v'; value_bytes];
         let mut label = Vec::new();
         series::put_label(&name, &value, &mut label);
 

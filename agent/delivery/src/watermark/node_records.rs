@@ -138,8 +138,8 @@ impl NodeRecord {
         self.current_reports().count() >= self.total
     }
 
-    /// Keeps at most `max_reports`, losses first. The reports that do not fit are no longer awaited, unless they may be
-    /// losses. In that case the record stays incomplete.
+    /// Keeps at most `max_reports`, losses first. A full record counts as complete, unless a loss may be among the
+    /// reports that do not fit.
     pub fn truncate(&mut self, max_reports: usize) {
         self.reports.sort_by_key(FaultReport::retention_order);
         self.reports.truncate(max_reports);
